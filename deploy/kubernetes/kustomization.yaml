@@ -5,7 +5,7 @@ namespace: ostraka # If you change this, also change the DNS names in certificat
 images:
   - name: ostraka
     newName: registry.example.com/ostraka
-    newTag: 0.8.0
+    newTag: 0.9.0
 resources:
   - backup.yaml
   - certificates.yaml

@@ -144,13 +144,16 @@ class Level(IntEnum):
     """A distant leader transfers its shards. An older node would move them back, and conceal a manual transfer."""
 
     RELEASE_0_8 = 15
-    """The level that all features of release 0.8 share. Each feature adds its own name for it."""
+    """The level that all features of release 0.8 share."""
 
     FAILED_PARTS = 15
     """A part of a cross-shard transaction whose operation fails is staged as a read, which keeps its error true."""
 
     SAVED_FAILURES = 15
     """A session saves every error of a cross-shard transaction that depends on the value of a key."""
+
+    RELEASE_0_9 = 16
+    """The level that all features of release 0.9 share. Each feature adds its own name for it."""
 
 
 SUPPORTED: Final = frozenset(Level)

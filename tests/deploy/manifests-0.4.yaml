@@ -82,7 +82,7 @@ spec:
           value: ostraka-0.ostraka.$(NAMESPACE).svc:7401,ostraka-1.ostraka.$(NAMESPACE).svc:7401,ostraka-2.ostraka.$(NAMESPACE).svc:7401
         - name: OSTRAKA_TIMEOUT
           value: "60"
-        image: registry.example.com/ostraka:0.8.0
+        image: registry.example.com/ostraka:0.9.0
         name: backup
         resources:
           limits:
@@ -207,7 +207,7 @@ spec:
           value: /etc/ostraka/certs/admin.crt
         - name: OSTRAKA_KEY
           value: /etc/ostraka/certs/admin.key
-        image: registry.example.com/ostraka:0.8.0
+        image: registry.example.com/ostraka:0.9.0
         livenessProbe:
           failureThreshold: 6
           httpGet:
@@ -347,7 +347,7 @@ spec:
               value: ostraka-0.ostraka.$(NAMESPACE).svc:7401,ostraka-1.ostraka.$(NAMESPACE).svc:7401,ostraka-2.ostraka.$(NAMESPACE).svc:7401
             - name: OSTRAKA_TIMEOUT
               value: "60"
-            image: registry.example.com/ostraka:0.8.0
+            image: registry.example.com/ostraka:0.9.0
             name: backup
             resources:
               limits:

@@ -7,7 +7,17 @@ from typing import Final
 FIRST_LEVEL: Final = 4
 """The feature level of release 0.1, whose nodes report no level."""
 
-RELEASES: Final = {FIRST_LEVEL: "0.1", 9: "0.2", 10: "0.3", 11: "0.4", 12: "0.5", 13: "0.6", 14: "0.7", 15: "0.8"}
+RELEASES: Final = {
+    FIRST_LEVEL: "0.1",
+    9: "0.2",
+    10: "0.3",
+    11: "0.4",
+    12: "0.5",
+    13: "0.6",
+    14: "0.7",
+    15: "0.8",
+    16: "0.9",
+}
 """The release that introduced each feature level."""
 
 _UNNUMBERED: Final = "0.1.0"
