@@ -345,14 +345,16 @@ class Store:
     def _get_batch(self, keys: Sequence[bytes]) -> dict[bytes, Row | None]:
         """Look up keys with one query. Once the values exceed `BATCH_BYTES`, the remaining keys are left out."""
         padding = [keys[0]] * (-len(keys) % _KEY_COUNT_STEP)
-        parameters = [*keys, *padding]
+        padded = [*keys, *padding]
 
         stored: dict[bytes, tuple[Any, ...]] = {}
         size = 0
         with (
             translating_errors(self._name),
             self._tables_lock,
-            closing(self._reader.execute(queries.points(self._tables, len(parameters)), parameters)) as cursor,
+            closing(
+                self._reader.execute(queries.points(self._tables, len(padded)), padded * len(self._tables))
+            ) as cursor,
         ):
             for row in cursor:
                 stored.setdefault(row[KEY], row)
