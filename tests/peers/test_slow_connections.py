@@ -159,3 +159,25 @@ def test_the_cause_of_repeated_failures_is_logged_once_a_minute(
     assert caplog.messages == ["cannot connect to a replica: check that its node is running and reachable"] * 2
     assert why in str(vars(caplog.records[0]))
     assert "db2:7501" in str(vars(caplog.records[0]))
+
+
+def test_a_lookup_that_cannot_start_a_thread_fails_like_any_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_to_start(thread: object) -> None:
+        raise RuntimeError("can't start new thread")
+
+    async def main() -> None:
+        names = NameServer()
+        resolver = Resolver(ManualClock(), names)
+        names.results.put(["old"])
+        assert await resolver.resolve("db2") == ["old"]
+
+        with monkeypatch.context() as patches:
+            patches.setattr("threading.Thread.start", fail_to_start)
+            assert await resolver.resolve("db2") == ["old"]
+            with pytest.raises(OSError, match="cannot resolve db3: can't start new thread"):
+                await resolver.resolve("db3")
+
+        names.results.put(["new"])
+        assert await resolver.resolve("db2") == ["new"]
+
+    asyncio.run(main())

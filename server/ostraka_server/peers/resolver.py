@@ -76,9 +76,12 @@ class Resolver:
             with suppress(RuntimeError):  # The loop is closed because the node has stopped.
                 loop.call_soon_threadsafe(self._finish, host, result)
 
-        threading.Thread(target=work, name="lookup", daemon=True).start()
         finished = asyncio.Event()
         self._in_flight[host] = finished
+        try:
+            threading.Thread(target=work, name="lookup", daemon=True).start()
+        except RuntimeError as error:  # The process has reached its limit on threads or memory.
+            self._finish(host, error)
         return finished
 
     def _finish(self, host: str, result: Sequence[str] | Exception) -> None:
