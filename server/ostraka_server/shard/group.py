@@ -566,7 +566,7 @@ class Group:
         for number in ready.failed_reads:
             self._reroute(self.read_index.pending.fail(number))
         if self.has_changed:
-            if self.replica.leader not in (None, self._notified.leader):
+            if self.replica.leader not in (None, self._notified.leader or self._former_leader):
                 self.stats.leaders += 1
             self.note_last_leader(self._notified.leader)
             self._notified = _LeaderState(self.replica.leader, self.replica.serving)

@@ -59,7 +59,7 @@ class GroupStats:
     """The responses to watches that were read from the history, because their changes were not in memory."""
     damaged_stores: int = 0
     leaders: int = 0
-    """The number of times that this replica learned of a leader, even if it was the previous leader again."""
+    """The number of times that this replica learned of a leader other than the last one that it knew."""
     entry_commands: Histogram = field(default_factory=lambda: quadrupling(1, 4096))
     """The number of commands in each proposed entry."""
     locks: LockStats = field(default_factory=LockStats)
