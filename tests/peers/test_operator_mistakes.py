@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from copy import deepcopy
 from dataclasses import replace
 
@@ -68,7 +69,7 @@ async def test_a_leader_that_only_other_nodes_can_reach_is_shown(cluster: Cluste
     for _ in range(5):
         layout, _ = await request_with_shards(cluster.client(cut_off.address))
         assert (layout.shards[-1].leader_node, layout.shards[-1].leader_address) == (leader.name, leader.address)
-    assert "no leader" not in str((await status_page(cut_off))["problems"])
+    assert not re.search("ha(s|ve) no leader", str((await status_page(cut_off))["problems"]))
 
 
 @pytest.mark.deep

@@ -47,15 +47,15 @@ def test_a_cluster_that_serves_has_no_problems() -> None:
 def with_a_second_node(node: MeteredNode, wire: Wire) -> Overview:
     """Return an overview of a cluster that also has the node n2, whose responses come from `wire`."""
     node.roster.adopt(node.roster.directory.with_nodes(NodeRecord(21, 20, "n2", Contact("h:5", "h:6"))))
-    node.peers.is_reachable = lambda node: True
+    node.peers.is_reachable = node.peers.hears = lambda node: True
     return Overview(node.status, wire, node.clock)
 
 
 @pytest.mark.deep
 def test_the_first_request_after_a_pause_reports_the_current_state() -> None:
     silent = (
-        "n2 does not respond at h:6: the request failed or timed out. It has no replicas, so no quorum depends on it. "
-        "Start it, or run `ostraka node replace` after a permanent loss."
+        "n2 does not respond at h:6: the request of n1 failed or timed out. It has no replicas, so no quorum depends "
+        "on it. Start it, or run `ostraka node replace` after a permanent loss."
     )
 
     async def visit() -> None:

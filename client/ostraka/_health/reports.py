@@ -7,7 +7,15 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from ostraka._shared.phrases import counted, numbers
-from ostraka.errors import OstrakaError
+from ostraka.errors import (
+    ConnectionLost,
+    NodeNotReady,
+    NoLeader,
+    OstrakaError,
+    Overloaded,
+    PermissionDenied,
+    Unauthenticated,
+)
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, ShardPlacement, StatusResponse
 
 
@@ -17,6 +25,26 @@ class NodeStatus(NamedTuple):
     node: str
     address: str
     response: StatusResponse | OstrakaError
+
+
+class NoLink(ConnectionLost):
+    """The outcome of a node that responds on its client port, but that the node of a status page has no link to."""
+
+
+def is_running(outcome: StatusResponse | OstrakaError) -> bool:
+    """Return whether a node has responded to a status request, even if it has rejected it."""
+    rejections = NodeNotReady | NoLeader | Overloaded | PermissionDenied | Unauthenticated | NoLink
+    return not isinstance(outcome, OstrakaError) or isinstance(outcome, rejections)
+
+
+def without_remedy(message: str) -> str:
+    """Return the first half of a node's message "problem: remedy". One node cannot know the remedy for the cluster."""
+    return message.partition(": ")[0]
+
+
+def linked_nodes(status: StatusResponse) -> set[str]:
+    """Return a node's own name, and those of the nodes with which it exchanges messages."""
+    return {status.header.node, *(link.node for link in status.links if link.up)}
 
 
 def admitted(report: NodesResponse) -> list[Node]:
@@ -57,13 +85,10 @@ def is_under_replicated(shard: ShardPlacement) -> bool:
     return len(shard.live_voters) < shard.wanted_voters
 
 
-def shortfalls(report: NodesResponse) -> dict[str, list[int]]:
+def shortfalls(shards: Iterable[ShardPlacement]) -> dict[str, list[int]]:
     """Return the under-replicated groups by what they lack, such as "2 of 3 replicas available"."""
-    if not report.version:  # Replicas cannot move in this cluster yet.
-        return {}
-
     found: dict[str, list[int]] = {}
-    for shard in sorted(report.shards, key=lambda shard: len(shard.live_voters)):
+    for shard in sorted(shards, key=lambda shard: len(shard.live_voters)):
         if is_under_replicated(shard):
             lack = f"{len(shard.live_voters)} of {counted(shard.wanted_voters, 'replica')} available"
             found.setdefault(lack, []).append(shard.shard)

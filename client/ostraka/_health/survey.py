@@ -4,6 +4,9 @@ A `Survey` combines three sources, which can disagree: one node's list of `membe
 reports about itself, and one node's `report` of the placement. A *group* is a shard or the system group. A shard has
 the same number as its group, which the member list calls `group`, and the placement calls `shard`.
 
+The placement is one node's view, and calls a voter live if that node is in contact with it. That says little if the
+node is *cut off* from a majority, or has other links than the group's leader. `Survey.placements` corrects it.
+
 A replacement can take the name of a node that still votes, which has then *lost its name*. The placement distinguishes
 the two by their ids, but the status under that name is the replacement's.
 """
@@ -17,9 +20,9 @@ from enum import StrEnum
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
-from ostraka._health.reports import NodeStatus, reported_leaders
-from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
-from ostraka.v1.cluster_pb2 import Node, NodesResponse
+from ostraka._health.reports import NodeStatus, NoLink, is_running, linked_nodes, reported_leaders
+from ostraka.errors import NodeNotReady, OstrakaError, PermissionDenied, Unauthenticated
+from ostraka.v1.cluster_pb2 import Node, NodesResponse, ShardPlacement
 
 if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2 import Member, MembersResponse, ReplicaStatus, StatusResponse
@@ -33,11 +36,14 @@ class NodeState(StrEnum):
     DOWN = "down"
     DENIED = "denied"
     """The node rejects the credentials of the status request."""
+    RUNNING = "running"
+    """The node rejects the status request for another reason, such as a rate limit."""
     WRONG_NODE = "wrong node"
     """Another node, or a node of another cluster, responds at the member's address."""
     NOT_READY = "not ready"
+    """The node's status says so, or the node rejects the request because it is not ready."""
     UNREACHABLE = "unreachable"
-    """The node is ready, but the node that listed the members cannot reach it."""
+    """The node is running, but the node that listed the members cannot reach it."""
     READY = "ready"
 
 
@@ -67,6 +73,8 @@ class Survey:
     """The outcome of the status request to each member, which is its status or an error."""
     report: NodesResponse = field(default_factory=NodesResponse)
     """The states and votes of the nodes. It is empty for an older release, in which every node votes."""
+    is_by_node: bool = False
+    """Whether the node that lists the members has made the requests. They then share the faults of its network."""
 
     @cached_property
     def statuses(self) -> list[StatusResponse]:
@@ -84,6 +92,47 @@ class Survey:
     def states(self) -> dict[str, NodeState]:
         """The state of each member by its name."""
         return {finding.outcome.node: finding.state for finding in self.findings}
+
+    @cached_property
+    def is_reporter_cut_off(self) -> bool:
+        """Whether the node that has reported the placement lacks links to a majority."""
+        reporter = self._status_of(self.report.header.node)
+        return reporter is not None and self.is_cut_off(reporter)
+
+    @cached_property
+    def placements(self) -> list[ShardPlacement]:
+        """The groups whose live voters are known. If a group's leader has responded, its links decide."""
+        reporter = self._status_of(self.report.header.node)
+        known = []
+        for shard in self.report.shards:
+            leader = self._status_of(self.leaders[shard.shard])
+            if reporter is not None and leader is not None and reporter.links and leader.links:
+                live = linked_nodes(leader).intersection(shard.voters)
+                # With equal links, the report is more exact. It also omits a voter whose disk hangs, for example.
+                if live != linked_nodes(reporter).intersection(shard.voters):
+                    known.append(_as_seen_by(leader, shard))
+                    continue
+            if not self.is_reporter_cut_off:
+                known.append(shard)
+        return known
+
+    def is_cut_off(self, status: StatusResponse) -> bool:
+        """Return whether a node lacks links to a majority of the nodes that vote. Releases before 0.6 list no links."""
+        return bool(status.links) and 2 * len(linked_nodes(status) & self._voting_nodes) <= len(self._voting_nodes)
+
+    @cached_property
+    def _voting_nodes(self) -> set[str]:
+        """The nodes that vote in any group. Without a placement, all members count."""
+        placed = {voter for shard in self.report.shards for voter in shard.voters}
+        return placed or {member.node for member in self.members.members}
+
+    def nodes_linked_to(self, node: str) -> list[str]:
+        """Return the other nodes that report a working link to a node."""
+        others = (status for status in self.statuses if status.header.node != node)
+        return [status.header.node for status in others if node in linked_nodes(status)]
+
+    def _status_of(self, node: str) -> StatusResponse | None:
+        return next((status for status in self.statuses if node and status.header.node == node), None)
 
     @cached_property
     def leaders(self) -> dict[int, str]:
@@ -184,21 +233,27 @@ class Survey:
         status = outcome.response
         if isinstance(status, PermissionDenied | Unauthenticated):
             return NodeState.DENIED
+        if isinstance(status, NodeNotReady):
+            return NodeState.NOT_READY
+        if isinstance(status, NoLink):
+            return NodeState.UNREACHABLE
         if isinstance(status, OstrakaError):
-            return NodeState.DOWN
+            return NodeState.RUNNING if is_running(status) else NodeState.DOWN
         if self._is_wrong_node(outcome):
             return NodeState.WRONG_NODE
         if not status.ready:
             return NodeState.NOT_READY
 
         # If the node that listed the members is cut off, the ready nodes that it cannot reach are not at fault.
-        if member.reachable or self._is_lister_unready():
+        if member.reachable or self._is_lister_at_fault():
             return NodeState.READY
         return NodeState.UNREACHABLE
 
-    def _is_lister_unready(self) -> bool:
+    def _is_lister_at_fault(self) -> bool:
         lister = next((outcome.response for outcome in self.nodes if outcome.node == self.members.header.node), None)
-        return lister is not None and not isinstance(lister, OstrakaError) and not lister.ready
+        if isinstance(lister, OstrakaError):
+            return isinstance(lister, NodeNotReady)
+        return lister is not None and not lister.ready
 
     def _is_wrong_node(self, outcome: NodeStatus) -> bool:
         """Return whether a status came from a different node or cluster than the member list names."""
@@ -210,3 +265,14 @@ class Survey:
         cluster_ids = {status.header.cluster, self.members.header.cluster} - {0}  # A forming cluster has no ID yet.
         is_other_cluster = len(cluster_ids) > 1
         return is_other_node or is_other_cluster
+
+
+def _as_seen_by(leader: StatusResponse, shard: ShardPlacement) -> ShardPlacement:
+    linked = linked_nodes(leader)
+    return ShardPlacement(
+        shard=shard.shard,
+        voters=shard.voters,
+        live_voters=[voter for voter in shard.voters if voter in linked],
+        leader_node=leader.header.node,
+        wanted_voters=shard.wanted_voters,
+    )

@@ -15,6 +15,9 @@ Rules:
 4. *Warnings* never change the verdict, because scripts restart nodes only while the cluster is healthy, and a restart
    may be the remedy.
 5. `ostraka recover` can lose data, so it is never suggested for a group while a majority of its voters is reachable.
+   A status page never suggests it, because its node cannot distinguish lost voters from a fault of its own network.
+6. A node that responds, even with an error, is running. Nobody is advised to start or replace it.
+7. A node that is cut off from a majority is no witness for the state of the other nodes' replicas.
 """
 
 from __future__ import annotations
@@ -23,11 +26,20 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from ostraka._health.reports import admitted, blocked, by_name, groups_named, has_only_voters, is_copying, shortfalls
+from ostraka._health.reports import (
+    admitted,
+    blocked,
+    by_name,
+    groups_named,
+    has_only_voters,
+    is_copying,
+    shortfalls,
+    without_remedy,
+)
 from ostraka._health.survey import SYSTEM_GROUP, Finding, NodeState, Survey
 from ostraka._shared.etcd_prefix import how_to_resume
 from ostraka._shared.phrases import counted, numbers
-from ostraka.errors import OstrakaError
+from ostraka.errors import NodeNotReady, OstrakaError
 
 _NEEDS_MAJORITY = "Get a majority of the voters working, or run `ostraka recover` after a permanent loss."
 _HAS_MAJORITY = (
@@ -35,6 +47,8 @@ _HAS_MAJORITY = (
     "between them."
 )
 _AWAIT_VERIFICATION = "Check again when the nodes have verified their data."
+_ASK_ELSEWHERE = "Run `ostraka health` on a host that can reach all nodes, or open the status page of another node."
+_CHECK_NETWORK = "Check the network between the nodes."
 _SEE_PLACEMENT = "`ostraka placement` shows the progress of the repair, or what blocks it."
 
 _REASONS_FOR_NOT_READY = frozenset(("verifying", "disk_hung"))
@@ -44,9 +58,9 @@ _REMEDIES = {
     NodeState.DENIED: "Use credentials that every node accepts.",
     NodeState.DOWN: "Start it, or run `ostraka node replace` after a permanent loss.",
     NodeState.WRONG_NODE: "Stop the other node, or correct the address.",
-    NodeState.UNREACHABLE: "Check the network between the nodes.",
+    NodeState.UNREACHABLE: _CHECK_NETWORK,
 }
-"""The remedy for each state of a node. The description of a node that is not ready includes its own."""
+"""The remedy for each state of a node. A node that is not ready reports its reasons instead."""
 
 _REMEDIES_WITHOUT_QUORUM = _REMEDIES | {NodeState.DOWN: "Start it."}
 """A node cannot be replaced without a quorum. The problem of the group that has no leader names the alternative."""
@@ -96,13 +110,48 @@ def verdict_of(survey: Survey) -> Verdict:
         summary += ", being restored"
 
     warnings = _reported(survey, warning=True)
-    stuck = sorted(set(blocked(survey.report)) - survey.new_shards)
+    stuck = _stuck_groups(survey)
     if stuck:
         warnings.append(f"The replicas of {groups_named(stuck)} cannot move. `ostraka placement` gives the reason.")
 
     if leaderless or restoring or not shards:
         return Verdict(Health.UNAVAILABLE, summary, problems, warnings)
     return Verdict(Health.DEGRADED if problems else Health.HEALTHY, summary, problems, warnings)
+
+
+def verdict_at_cut_off_node(survey: Survey) -> Verdict:
+    """Return the verdict of the node that has listed the members, for its status page while it is cut off.
+
+    Such a node cannot distinguish a failure of the majority from a failure of its own network.
+    """
+    node = survey.members.header.node
+    problems = [
+        f"{node} is cut off from a majority of the nodes, so it does not know the state of the cluster. "
+        + _ASK_ELSEWHERE,
+        *_reported(survey, warning=False),
+        *(f"{each.outcome.node} {_describe_fault(survey, each)}." for each in _unexplained_faults(survey)),
+    ]
+    return Verdict(Health.UNAVAILABLE, f"{node} is cut off", problems, _reported(survey, warning=True))
+
+
+def verdict_without_survey(error: OstrakaError) -> Verdict:
+    """Return the verdict if no node has listed the members."""
+    problem = f"{error.what.capitalize()}: {error.why}."
+    if isinstance(error, NodeNotReady):
+        problem = (
+            f"A node is running, but not ready: {without_remedy(error.why)}. Other nodes may be serving. Add them to "
+            "--endpoints, and check that they are running and can reach each other."
+        )
+    return Verdict(Health.UNAVAILABLE, "no node reported the state of the cluster", [problem])
+
+
+def _stuck_groups(survey: Survey) -> list[int]:
+    """Return the groups whose replicas cannot move, as far as the reporting node is in a position to know that."""
+    if survey.is_reporter_cut_off:
+        return []
+    as_reported = {shard.shard: shard for shard in survey.report.shards}
+    corrected = {shard.shard for shard in survey.placements if shard != as_reported[shard.shard]}
+    return sorted(set(blocked(survey.report)) - corrected - survey.new_shards)
 
 
 def _summary(survey: Survey, shards: Sequence[int], leaderless: Sequence[int]) -> str:
@@ -129,24 +178,48 @@ def _leader_problems(survey: Survey, leaderless: Sequence[int]) -> Iterator[str]
 def _leader_remedy(survey: Survey, group: int) -> str:
     if any(problem.kind == "verifying" for status in survey.statuses for problem in status.problems):
         return _AWAIT_VERIFICATION
-    return _HAS_MAJORITY if survey.reaches_majority(group) else _NEEDS_MAJORITY
+    if survey.reaches_majority(group):
+        return _HAS_MAJORITY
+    if survey.is_by_node:
+        return f"{survey.members.header.node} cannot reach a majority of the voters. {_ASK_ELSEWHERE}"
+    return _NEEDS_MAJORITY
 
 
 def _node_problems(survey: Survey) -> Iterator[str]:
-    without_replicas = {name for name, node in by_name(survey.report).items() if not node.votes}
+    placed = {} if survey.is_reporter_cut_off else by_name(survey.report)
+    without_replicas = {name for name, node in placed.items() if not node.votes}
     knows_groups = bool(survey.leaders)
     remedies = _REMEDIES if knows_groups and not survey.lacks_leader() else _REMEDIES_WITHOUT_QUORUM
 
-    for finding in survey.findings:
+    for finding in _unexplained_faults(survey):
         node = finding.outcome.node
-        if finding.state is NodeState.READY or _has_reported_why_unready(finding):
-            continue
         sentences = [f"{node} {_describe_fault(survey, finding)}."]
         if node in without_replicas:
             sentences.append("It has no replicas, so no quorum depends on it.")
-        if finding.state in remedies:
+
+        witnesses = survey.nodes_linked_to(node)
+        if finding.state is NodeState.DOWN and witnesses:
+            sentences.append(f"{witnesses[0]} is still in contact with it. Check the node, and the network to it.")
+        elif finding.state in remedies:
             sentences.append(remedies[finding.state])
+        elif _lacks_link_to_running_node(survey, finding):
+            sentences.append(_CHECK_NETWORK)
         yield " ".join(sentences)
+
+
+def _unexplained_faults(survey: Survey) -> Iterator[Finding]:
+    """Yield the members that are not ready, except those that report the cause as a problem of their own."""
+    faults = (finding for finding in survey.findings if finding.state is not NodeState.READY)
+    return (finding for finding in faults if not _has_reported_why_unready(finding))
+
+
+def _lacks_link_to_running_node(survey: Survey, finding: Finding) -> bool:
+    """Return whether a running node has no link to another node that responds."""
+    node = finding.outcome.node
+    status = finding.outcome.response
+    if isinstance(status, OstrakaError):
+        return any(link.node == node and not link.up for other in survey.statuses for link in other.links)
+    return any(not link.up and survey.states.get(link.node, NodeState.DOWN) != NodeState.DOWN for link in status.links)
 
 
 def _has_reported_why_unready(finding: Finding) -> bool:
@@ -159,19 +232,29 @@ def _has_reported_why_unready(finding: Finding) -> bool:
 def _describe_fault(survey: Survey, finding: Finding) -> str:
     """Describe a node in any state except READY. The text follows the node's name."""
     name, address, status = finding.outcome
+    if finding.state is NodeState.UNREACHABLE:
+        return f"cannot be reached from {survey.members.header.node}, although it is running"
     if isinstance(status, OstrakaError):
         why = status.why.rstrip(".")
-        if finding.state is NodeState.DENIED:
-            return f"is running, but does not report its status to you: {why}"
-        return f"does not respond at {address}: {why}"
+        if finding.state is NodeState.DOWN:
+            return f"does not respond at {address}: {why}"
+        if finding.state is NodeState.NOT_READY:
+            return f"is not ready, and rejects requests: {without_remedy(why)}"
+        return f"is running, but does not report its status to you: {why}"
     if finding.state is NodeState.WRONG_NODE:
         return f"is not at {address}: another node or another cluster responds there"
-    if finding.state is NodeState.UNREACHABLE:
-        return f"cannot be reached from {survey.members.header.node}"
 
     node = by_name(survey.report).get(name)
     if node is not None and is_copying(node, survey.report):
         return "is not ready, because it is copying data"
+
+    if survey.is_cut_off(status) and status.replicas:
+        unlinked = ", ".join(link.node for link in status.links if not link.up)
+        return f"is not ready, because it is cut off from a majority: it has no link to {unlinked}"
+    if status.unready_reasons:
+        return f"is not ready. It reports: {'; '.join(status.unready_reasons)}"
+
+    # Releases before 0.9 do not report their reasons.
     http_address = finding.member.http_address
     page = f"/readyz at {http_address}" if http_address else "its /readyz endpoint"
     return f"is not ready; {page} gives the reason"
@@ -185,7 +268,7 @@ def _reported(survey: Survey, *, warning: bool) -> list[str]:
 
 def _voter_summary(survey: Survey) -> str:
     """Count the ready nodes among those with replicas, unless the count of all nodes implies that."""
-    if has_only_voters(survey.report):
+    if has_only_voters(survey.report) or survey.is_reporter_cut_off:
         return ""
 
     states = survey.states
@@ -217,7 +300,9 @@ def _voter_problems(survey: Survey) -> Iterator[str]:
                 + _SEE_PLACEMENT
             )
 
-    for lack, shards in shortfalls(survey.report).items():
+    # Without a node directory, replicas cannot move yet.
+    placements = survey.placements if survey.report.version else []
+    for lack, shards in shortfalls(placements).items():
         lacking = sorted(set(shards) - survey.new_shards)
         if lacking:
             yield f"Under-replicated with {lack}: {groups_named(lacking)}. {_SEE_PLACEMENT}"

@@ -105,6 +105,7 @@ class StatusResponse(_message.Message):
     CONTENDED_KEYS_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
+    UNREADY_REASONS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of the node's software."""
     uptime_ms: _builtins.int
@@ -152,6 +153,10 @@ class StatusResponse(_message.Message):
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___LinkStatus]:
         """The links from this node to all other nodes. Available since 0.6."""
 
+    @_builtins.property
+    def unready_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Why the node is not ready: the main reasons of /readyz, without their remedies. Available since 0.9."""
+
     def __init__(
         self,
         *,
@@ -171,10 +176,11 @@ class StatusResponse(_message.Message):
         contended_keys: _abc.Iterable[Global___ContendedKey] | None = ...,
         cluster_name: _builtins.str = ...,
         links: _abc.Iterable[Global___LinkStatus] | None = ...,
+        unready_reasons: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_ms", b"certificate_expires_ms", "cluster_name", b"cluster_name", "contended_keys", b"contended_keys", "declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "links", b"links", "locks", b"locks", "problems", b"problems", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_ms", b"certificate_expires_ms", "cluster_name", b"cluster_name", "contended_keys", b"contended_keys", "declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "links", b"links", "locks", b"locks", "problems", b"problems", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "trusts_any_name", b"trusts_any_name", "unready_reasons", b"unready_reasons", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,6 +23,9 @@ async def status(rpc: AdminRpc[pb.StatusRequest]) -> pb.StatusResponse:
     # Another node (no client caller) gets no keys, because it would show them on its status page.
     with_keys = caller is not None and caller.may_see_users
     report = await run_steps(rpc.node.status.report_in_steps(with_samples=rpc.request.samples, with_keys=with_keys))
+    rejection = rpc.node.gateway.rejection
+    if not report.ready and rejection is not None:  # The node is waiting for its cluster, or opening its replicas.
+        report.unready_reasons[:] = [rejection.error.message]
     if current_caller().recheck() is not None:  # A node without a policy responds to anybody, but reveals no keys.
         report.ClearField("transactions")
         report.ClearField("locks")

@@ -30,9 +30,11 @@ from ostraka_server.status.nodes import VoterCount, count_voters, report_nodes
 from ostraka_server.status.problems import Finding, ProblemMonitor
 from ostraka_server.status.readiness import (
     Elections,
+    Reason,
     replacement_problems,
     replica_problems,
     routing_problems,
+    summarize,
     votes_in,
 )
 from ostraka_server.status.serving import Serving
@@ -57,7 +59,7 @@ class NodeStatus:
         ready     The node serves, and `problems` finds nothing. /readyz reports this.
         healthy   The node may stay in rotation, even if a shard has failed. gRPC health checks report this.
 
-    The last two are stricter while the node starts. No task tracks the start: `problems` and `is_healthy` record its
+    The last two are stricter while the node starts. No task tracks the start: `_reasons` and `is_healthy` record its
     milestones when they observe them, in `_has_routes`, `_elections` and `_has_started`. These are never reset.
     """
 
@@ -123,10 +125,14 @@ class NodeStatus:
     @property
     def ready(self) -> bool:
         """Whether this node serves, and `problems` finds nothing."""
-        return self.serving() is not None and not self.problems()
+        return self.serving() is not None and not self._reasons()
 
     def problems(self) -> list[str]:
-        """Return the reasons why a node that serves is not ready, as /readyz lists them.
+        """Return the reasons why a node that serves is not ready, as /readyz lists them."""
+        return [str(reason) for reason in self._reasons()]
+
+    def _reasons(self) -> list[Reason]:
+        """Return the reasons why a node that serves is not ready.
 
         Call this regularly, because it also records that the node has known a leader of every shard. From then on, or
         after `STARTUP_S`, the shards of other nodes do not count.
@@ -135,7 +141,7 @@ class NodeStatus:
         if serving is None:
             return []
         if serving.replicas.disk.is_stalled:
-            return ["the disk is not completing writes: check the volume and the kernel log"]
+            return [Reason("the disk is not completing writes: check the volume and the kernel log")]
 
         local = serving.replicas.local
         unroutable = []
@@ -151,7 +157,8 @@ class NodeStatus:
 
         rejection = self._access.rejection
         stale = [] if rejection is None else [rejection.error.message]
-        return [*own, *unroutable, *self._links.problems(), *replacement_problems(self.roster), *stale]
+        of_node = *self._links.problems(), *replacement_problems(self.roster), *stale
+        return [*own, *unroutable, *map(Reason, of_node)]
 
     def is_healthy(self) -> bool:
         """Return whether gRPC health checks may report the node as serving.
@@ -283,6 +290,11 @@ class NodeStatus:
     def _is_reachable(self, name: str) -> bool:
         return name == self.name or self._peers.is_reachable(name)
 
+    def has_route_to(self, name: str) -> bool:
+        """Return whether RPCs reach another node over replica connections, directly or through a relay."""
+        is_direct = self._peers.is_reachable(name) and self._peers.hears(name)
+        return is_direct or bool(self._links.relays(name))
+
     @property
     def knows_other_nodes(self) -> bool:
         """Whether this node has served long enough to distinguish a running node from one that is down.
@@ -354,12 +366,14 @@ class NodeStatus:
         `with_samples` adds the recent request rates and the contended locks, and `with_keys` the contended keys.
         """
         now = self._clock.now()
+        reasons = self._reasons()
         response = pb.StatusResponse(
             header=self.header,
             cluster_name=self.cluster_name,
             version=self.version,
             uptime_ms=int((now - self._started_at) * 1000),
-            ready=self.ready,
+            ready=self.serving() is not None and not reasons,
+            unready_reasons=summarize(reasons),
             feature_level=HIGHEST,
             samples=self._samples if with_samples else (),
             problems=[

@@ -16,11 +16,11 @@ from typing import Any, Final, NamedTuple
 from ostraka._health import reports
 from ostraka._health.links import list_links
 from ostraka._health.survey import Survey
-from ostraka._health.verdict import Health, Verdict, verdict_of
+from ostraka._health.verdict import Health, Verdict, verdict_at_cut_off_node, verdict_of
 from ostraka._shared.background import Background
 from ostraka._shared.releases import release_of_node
 from ostraka.clock import Clock
-from ostraka.errors import ConnectionLost
+from ostraka.errors import ConnectionLost, OstrakaError
 from ostraka.transport import STATUS, Transport, TransportError
 from ostraka.transport.identity import OneCluster
 from ostraka.v1.access_pb2 import AccessMode
@@ -36,6 +36,7 @@ from ostraka.v1.cluster_pb2 import (
 from ostraka_server.activity.records import printable
 from ostraka_server.cluster.backups import last_backup_s
 from ostraka_server.gateway.routing import SYSTEM_GROUP, SYSTEM_SHARD
+from ostraka_server.peers.unary import probe_client_port
 from ostraka_server.status.locks import contended_locks, most_contended
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.shard_map import describe_move, describe_placement
@@ -46,8 +47,8 @@ POLL_SHARED_S: Final = 1.0
 POLL_TIMEOUT_S: Final = 1.0
 TRANSACTIONS_MAX = 20
 
-Responses = Mapping[str, StatusResponse | None]
-"""Responses by node name. The value is None if the node did not respond."""
+Outcomes = Mapping[str, StatusResponse | OstrakaError]
+"""The status of each node by its name, or the reason why there is none."""
 
 
 class _LockCounts(NamedTuple):
@@ -63,7 +64,7 @@ class Overview:
         self._status = status
         self._clients = clients
         self._clock = clock
-        self._poll: asyncio.Task[Responses] | None = None
+        self._poll: asyncio.Task[Outcomes] | None = None
         self._poll_started_at = 0.0
         self._background = Background()
 
@@ -78,16 +79,19 @@ class Overview:
         if is_removed:
             report = NodesResponse()
         members = [] if is_removed else self._status.members
-        responses = {member.node: others.get(member.node) if member.reachable else None for member in members}
-        responses[self._status.name] = own
-        statuses = {node: status for node, status in responses.items() if status is not None}
+        not_polled = ConnectionLost("it has only just joined, and has not been asked yet")
+        outcomes = {member.node: others.get(member.node, not_polled) for member in members}
+        outcomes[self._status.name] = own
+        statuses = {node: status for node, status in outcomes.items() if not isinstance(status, OstrakaError)}
 
-        shards = [] if is_removed else list(self._describe_shards(responses))
+        shards = [] if is_removed else list(self._describe_shards(statuses))
         shard_numbers = [shard["shard"] for shard in shards]
-        verdict = self._verdict(members, responses, report)
+        survey = self._survey(members, outcomes, report)
+        verdict = self._verdict(survey)
         nodes = [
-            _describe_member(member, responses[member.node]) | _membership(member.node, report) for member in members
+            _describe_member(member, statuses.get(member.node)) | _membership(member.node, report) for member in members
         ]
+        report = _as_far_as_known(survey)
         return {
             "cluster": self._status.cluster_name,
             "node": self._status.name,
@@ -108,7 +112,7 @@ class Overview:
         """Cancel the polls that are in flight."""
         await self._background.cancel()
 
-    def _shared_poll(self) -> asyncio.Task[Responses]:
+    def _shared_poll(self) -> asyncio.Task[Outcomes]:
         now = self._clock.now()
         if self._poll is None or now >= self._poll_started_at + POLL_SHARED_S:
             self._poll = self._background.start(self._poll_others())
@@ -121,38 +125,43 @@ class Overview:
         unix_s = None if system is None else last_backup_s(system)
         return None if unix_s is None else round(1000 * unix_s)
 
-    async def _poll_others(self) -> Responses:
-        others = [member for member in self._status.members if member.node != self._status.name and member.reachable]
-        responses = await asyncio.gather(*(self._fetch(member.client_address) for member in others))
-        return {member.node: response for member, response in zip(others, responses, strict=True)}
+    async def _poll_others(self) -> Outcomes:
+        others = [member for member in self._status.members if member.node != self._status.name]
+        outcomes = await asyncio.gather(*(self._fetch(member) for member in others))
+        return {member.node: outcome for member, outcome in zip(others, outcomes, strict=True)}
 
-    async def _fetch(self, address: str) -> StatusResponse | None:
-        transport = OneCluster(self._clients, self._status.header.cluster)
+    async def _fetch(self, member: Member) -> StatusResponse | OstrakaError:
+        """Request a node's status. Without a route, only find out whether it runs, which needs no credentials."""
+        address = member.client_address
         try:
+            if not self._status.has_route_to(member.node):
+                await probe_client_port(self._clients, address, POLL_TIMEOUT_S)
+                return reports.NoLink("there is no replica connection to it")
+            transport = OneCluster(self._clients, self._status.header.cluster)
             return await STATUS.call(transport, address, StatusRequest(samples=True), POLL_TIMEOUT_S)
         except TransportError:
-            return None
+            return ConnectionLost(f"the request of {self._status.name} failed or timed out")
 
-    def _verdict(self, members: Sequence[Member], responses: Responses, report: NodesResponse) -> Verdict:
+    def _survey(self, members: Sequence[Member], outcomes: Outcomes, report: NodesResponse) -> Survey:
+        nodes = [reports.NodeStatus(member.node, member.client_address, outcomes[member.node]) for member in members]
+        return Survey(MembersResponse(header=self._status.header, members=members), nodes, report, is_by_node=True)
+
+    def _verdict(self, survey: Survey) -> Verdict:
         """Judge the cluster like `ostraka health`."""
         if self._status.is_removed:
             removed = "This node was removed from the cluster. Open the status page of another node."
             return Verdict(Health.UNAVAILABLE, "", [removed])
-        nodes = []
-        for member in members:
-            why = "the request failed or timed out" if member.reachable else f"{self._status.name} cannot reach it"
-            status = responses[member.node]
-            response = ConnectionLost(why) if status is None else status
-            nodes.append(reports.NodeStatus(member.node, member.client_address, response))
-
-        member_list = MembersResponse(header=self._status.header, members=members)
-        verdict = verdict_of(Survey(member_list, nodes, report))
         if self._status.serving() is None:
+            verdict = verdict_of(survey)
             return replace(verdict, problems=[*verdict.problems, "The cluster is not formed yet."])
-        return verdict
 
-    def _describe_shards(self, responses: Responses) -> Iterator[dict[str, Any]]:
-        voters = _voters_by_group(responses)
+        # Through a relay, even a node that is cut off may learn what the majority knows.
+        if all(map(survey.is_cut_off, survey.statuses)):
+            return verdict_at_cut_off_node(survey)
+        return verdict_of(survey)
+
+    def _describe_shards(self, statuses: Mapping[str, StatusResponse]) -> Iterator[dict[str, Any]]:
+        voters = _voters_by_group(statuses)
         for shard in self._status.shards().shards:
             replicas = voters[shard.group]
             leader = shard.leader_node or _reported_leader(replicas.values())  # This node may be cut off from it.
@@ -211,12 +220,28 @@ def mode_name(mode: AccessMode.ValueType) -> str:
     return AccessMode.Name(mode).removeprefix("ACCESS_").lower()
 
 
-def _voters_by_group(responses: Responses) -> defaultdict[int, dict[str, ReplicaStatus]]:
+def _as_far_as_known(survey: Survey) -> NodesResponse:
+    """Return the Nodes report without the conclusions that only follow from this node's missing links."""
+    report = NodesResponse()
+    report.CopyFrom(survey.report)
+    del report.shards[:]
+    report.shards.extend(survey.placements)
+    if survey.is_reporter_cut_off:
+        report.ClearField("moves")
+        report.ClearField("suspended")
+
+    # The remedy for a lost quorum is a recovery, which this node's view alone does not justify.
+    without_quorum = {shard.shard for shard in survey.report.shards if 2 * len(shard.live_voters) <= len(shard.voters)}
+    for move in report.moves:
+        if move.shard in without_quorum:
+            move.waits_for = reports.without_remedy(move.waits_for)
+    return report
+
+
+def _voters_by_group(statuses: Mapping[str, StatusResponse]) -> defaultdict[int, dict[str, ReplicaStatus]]:
     """Return the status of each group's voters, by node."""
     voters: defaultdict[int, dict[str, ReplicaStatus]] = defaultdict(dict)
-    for node, status in responses.items():
-        if status is None:
-            continue
+    for node, status in statuses.items():
         for replica in status.replicas:
             if replica.role != "learner":
                 voters[replica.group][node] = replica

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
+from typing import NamedTuple
 
+from ostraka._health.reports import groups_named, without_remedy
 from ostraka.clock import Clock
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.local import LocalReplicas, published_shards
@@ -18,6 +20,36 @@ ELECTION_S = 2.0
 """How long the election that follows a change of leader or voters may take before it makes the voters unready."""
 
 _NO_REPLICA = "this node is a voter, but has not created its replica yet"
+
+REASONS_MAX = 6
+"""The number of reasons that a status report lists. Each shard can have its own."""
+
+
+class Reason(NamedTuple):
+    """A reason why a node is not ready. `str` returns its line in /readyz."""
+
+    text: str
+    shard: int | None = None
+    """The shard that it applies to, or None for the whole node."""
+
+    def __str__(self) -> str:
+        return self.text if self.shard is None else f"shard {self.shard}: {self.text}"
+
+
+def summarize(reasons: Iterable[Reason]) -> list[str]:
+    """Return the reasons for a status report. Those of the whole node come first, because they cause the others."""
+    lines = []
+    shards_by_text: dict[str, list[int]] = {}
+    for reason in reasons:
+        if reason.shard is None:
+            lines.append(without_remedy(reason.text))
+        else:
+            shards_by_text.setdefault(reason.text, []).append(reason.shard)
+    lines += (f"{groups_named(shards)}: {text}" for text, shards in shards_by_text.items())
+
+    if len(lines) > REASONS_MAX:
+        lines[REASONS_MAX - 1 :] = [f"{len(lines) - REASONS_MAX + 1} more reasons"]
+    return lines
 
 
 class Elections:
@@ -96,7 +128,7 @@ def votes_in(local: LocalReplicas, node: str, number: int) -> bool:
     return descriptor is not None and node in descriptor.replicas
 
 
-def replica_problems(local: LocalReplicas, node: str, elections: Elections | None = None) -> list[str]:
+def replica_problems(local: LocalReplicas, node: str, elections: Elections | None = None) -> list[Reason]:
     """Return one problem for each group in which this node's vote is missing, or which it cannot serve as a voter.
 
     Learners do not count, except that every node needs the state of the system group. Neither do the groups
@@ -123,16 +155,16 @@ def replica_problems(local: LocalReplicas, node: str, elections: Elections | Non
             parent = table.layout.shard_of(shard.start)
             if votes_in(local, node, parent.group):
                 reasons[shard.shard] = _NO_REPLICA
-    return [f"shard {shard}: {reason}" for shard, reason in sorted(reasons.items()) if reason]
+    return [Reason(reason, shard) for shard, reason in sorted(reasons.items()) if reason]
 
 
-def routing_problems(local: LocalReplicas, node: str) -> list[str]:
+def routing_problems(local: LocalReplicas, node: str) -> list[Reason]:
     """Return one problem for each shard of other nodes to which this node cannot forward requests."""
     table = local.table
     known = (*published_shards(local.groups[SYSTEM_GROUP]), *table.layout.shards)
     shards = {shard.shard: shard.group for shard in known}
     return [
-        f"shard {shard}: no leader is known here"
+        Reason("no leader is known here", shard)
         for shard, group in sorted(shards.items())
         if table.leader_of(group) is None and not votes_in(local, node, group)
     ]

@@ -20,7 +20,7 @@ from tests.rigs.node.stepped import Cluster, SteppedNode
 def page(gateway: Gateway, path: str) -> Page:
     def problems() -> list[str]:
         assert gateway.backend is not None
-        return replica_problems(gateway.backend.shards.local, "n1")
+        return [str(reason) for reason in replica_problems(gateway.backend.shards.local, "n1")]
 
     return pages(AsyncMock(return_value=b"up 1\n"), lambda: node_problems(gateway, problems))[path]()
 

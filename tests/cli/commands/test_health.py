@@ -10,9 +10,10 @@ import pytest
 
 from ostraka._health.verdict import Health, Verdict
 from ostraka.cli.commands.operations.status import LAST_REQUEST_S, POLL_S, check
-from ostraka.errors import ConnectionLost, InvalidRequest
+from ostraka.errors import ConnectionLost, InvalidRequest, NodeNotReady, Overloaded
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, StatusResponse
 from ostraka.v1.common_pb2 import ResponseHeader
+from ostraka_server.status.readiness import Reason, summarize
 from tests.cli.fakes import FakeClient, Runner
 from tests.rigs.clocks import SkippingClock
 
@@ -357,3 +358,43 @@ def test_ready_nodes_are_not_blamed_if_the_node_that_lists_them_is_cut_off(ostra
     for member in client.members_response.members[1:]:
         member.reachable = False
     assert ostraka("health").out.startswith(b"degraded: 2 of 3 nodes ready")
+
+
+@pytest.mark.parametrize(
+    ("error", "state", "problem"),
+    [
+        (NodeNotReady("its policy is stale: run `ostraka recover`"), "not ready", "requests: its policy is stale."),
+        (Overloaded("the user has reached its limit"), "running", "is running, but does not report its status"),
+    ],
+)
+def test_a_node_that_responds_with_an_error_is_running(ostraka, client, error, state, problem):
+    respond = client.status
+
+    async def status(endpoint: str, *, timeout: float) -> StatusResponse:
+        if endpoint == "n3:1":
+            raise error
+        return await respond(endpoint)
+
+    client.status = status
+    document = json.loads(ostraka("status", "--json").out)
+    (reported,) = document["problems"]
+    assert problem in reported and "Start it" not in reported and "recover" not in reported
+    assert document["nodes"][2]["up"]
+    assert f"n3:1     {state}".encode() in ostraka("status").out
+
+
+def test_the_reasons_of_a_node_that_is_not_ready_are_printed(client):
+    status = client.statuses["n2:1"]
+    status.ready = False
+    assert verdict_of(client).problems == ["n2 is not ready; its /readyz endpoint gives the reason."]
+    status.unready_reasons.extend(summarize(Reason("no leader is known here", shard) for shard in (0, 1, 2)))
+    assert verdict_of(client).problems == [
+        "n2 is not ready. It reports: shards 1-2 and the system group: no leader is known here."
+    ]
+
+
+def test_a_node_that_only_the_client_cannot_reach_need_not_be_started(client):
+    del client.statuses["n3:1"]
+    client.statuses["n1:1"].links.add(node="n3", up=True)
+    (problem,) = verdict_of(client).problems
+    assert "n1 is still in contact with it" in problem and "Start it" not in problem

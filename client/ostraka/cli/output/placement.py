@@ -182,7 +182,8 @@ def sections(report: NodesResponse) -> Iterator[tuple[str, list[str]]]:
 
 
 def _under_replicated(report: NodesResponse) -> list[str]:
-    lines = [f"{groups_named(shards)}: {lack}" for lack, shards in shortfalls(report).items()]
+    lacking = shortfalls(report.shards) if report.version else {}
+    lines = [f"{groups_named(shards)}: {lack}" for lack, shards in lacking.items()]
     return [*lines, *_postponed_repairs(report)]
 
 

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import click
 
 from ostraka._health.links import list_links
-from ostraka._health.reports import by_name, has_only_voters
+from ostraka._health.reports import by_name, has_only_voters, is_running
 from ostraka._health.survey import SYSTEM_GROUP, Survey
-from ostraka._health.verdict import Health, Verdict, verdict_of
+from ostraka._health.verdict import Health, Verdict, verdict_of, verdict_without_survey
 from ostraka.cli.exits import Exit
 from ostraka.cli.health import verdict_json, verdict_text
 from ostraka.cli.node_status import release_of
@@ -24,7 +24,7 @@ from ostraka.cli.parameters import Seconds
 from ostraka.cli.session import Session, pass_session
 from ostraka.cli.survey import survey
 from ostraka.clock import BootClock, Clock
-from ostraka.errors import OstrakaError, PermissionDenied, Retryable, Unauthenticated
+from ostraka.errors import OstrakaError, Retryable
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
@@ -209,8 +209,7 @@ async def check(
             else:
                 found = await _survey_with_retry(client, clock, timeout)
         except Retryable as error:
-            problem = f"{error.what.capitalize()}: {error.why}."
-            verdict = Verdict(Health.UNAVAILABLE, "no node reported the state of the cluster", [problem])
+            verdict = verdict_without_survey(error)
         else:
             known_members = found.members
             verdict = verdict_of(found)
@@ -238,8 +237,7 @@ async def _survey_with_retry(client: Client, clock: Clock, timeout: float) -> Su
 
 def _node_json(node: str, address: str, response: StatusResponse | OstrakaError) -> dict[str, object]:
     if isinstance(response, OstrakaError):
-        is_up = isinstance(response, PermissionDenied | Unauthenticated)
-        return {"node": node, "client_address": address, "up": is_up, "error": str(response)}
+        return {"node": node, "client_address": address, "up": is_running(response), "error": str(response)}
     return {"node": node, "client_address": address, "up": True} | as_json(response) | {"release": release_of(response)}
 
 
