@@ -65,8 +65,7 @@ def test_the_leader_moves_in_time_keeps_its_locks_and_names_the_disk(sync_s, siz
 
 @pytest.mark.deep
 @pytest.mark.parametrize("attraction", ["counts", "preference"])
-@pytest.mark.parametrize("restarts", [False, True])
-def test_leaders_return_only_after_the_recovery_even_without_traffic(attraction, restarts, monkeypatch):
+def test_leaders_return_only_after_the_recovery_which_needs_no_traffic(attraction, monkeypatch):
     monkeypatch.setattr(slow_node, "SLOW_S", 3.0)
     monkeypatch.setattr(leader_balancer, "COOLDOWN_S", 3.0)
 
@@ -77,13 +76,9 @@ def test_leaders_return_only_after_the_recovery_even_without_traffic(attraction,
         if attraction == "preference":
             await client.prefer_leaders(slow.config.zone)
         slow.disk.sync_s = 0.2
-        await client.put("a", "the only write")
-        await cluster.sleep(15.0)
+        await write(cluster, client, 15.0)
         assert slow not in leaders(cluster)
-        if restarts:
-            slow.kill()
-            slow.start()
-        await assert_no_election(cluster, 40.0)
+        await asyncio.gather(write(cluster, client, 40.0), assert_no_election(cluster, 40.0))
 
         slow.disk.sync_s = 0.0
         await cluster.until(lambda: slow in leaders(cluster), WINDOW_S + 15.0)
@@ -134,8 +129,8 @@ def test_the_leader_stays_if_another_one_would_not_help(case):
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("stalls", [Stalls(2.5, 4.0), Stalls(2.5, 10.0), Stalls(0.4, 1.0)])
-def test_a_disk_that_stalls_periodically_loses_its_leader_and_stays_reported(stalls):
+@pytest.mark.parametrize("stalls", [Stalls(2.5, 4.0), Stalls(0.6, 1.0)])
+def test_a_disk_that_stalls_often_loses_its_leader_and_stays_reported(stalls):
     async def scenario(cluster):
         client = await sharded(cluster)
         slow = cluster.must_lead
@@ -149,6 +144,53 @@ def test_a_disk_that_stalls_periodically_loses_its_leader_and_stays_reported(sta
         slow.disk.restore_speed()
 
     run(scenario)
+
+
+@pytest.mark.deep
+def test_a_disk_that_stalls_rarely_keeps_its_leader_and_is_a_warning():
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        slow = cluster.must_lead
+        slow.disk.stalls = Stalls(2.5, 10.0, cluster.now)
+        await asyncio.gather(write(cluster, client, 30.0), assert_no_election(cluster, 30.0))
+        assert f"A sync on {slow.name} has recently taken" in str((await verdict(cluster)).warnings)
+        slow.disk.restore_speed()
+
+    run(scenario)
+
+
+@pytest.mark.deep
+def test_a_follower_that_pauses_briefly_does_not_keep_the_leader_on_a_slow_disk():
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        slow, (pausing, _) = cluster.must_lead, cluster.followers
+        pausing.disk.stalls = Stalls(0.7, 5.0)
+        await write(cluster, client, 13.0)
+        slow.disk.sync_s = 0.45
+        await write(cluster, client, 15.0)
+        assert cluster.leader not in (None, slow)
+        for host in cluster.nodes:
+            host.disk.restore_speed()
+
+    run(scenario)
+
+
+@pytest.mark.deep
+def test_no_shard_is_moved_to_a_preferred_zone_while_the_transfer_would_pause_it_for_seconds():
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        await client.prefer_leaders(cluster.must_lead.config.zone)
+        for host in cluster.nodes:
+            host.disk.sync_s = 2.0
+        writing = asyncio.ensure_future(write(cluster, cluster.client(timeout=30), 50.0))
+        await cluster.sleep(15.0)
+        await client.prefer_leaders(cluster.followers[0].config.zone, wait=False, timeout=20)
+        await assert_no_election(cluster, 20.0)
+        await writing
+        for host in cluster.nodes:
+            host.disk.restore_speed()
+
+    run(scenario, zones=3, placement=Placement(stable_after_ms=2000))
 
 
 @pytest.mark.deep
@@ -213,7 +255,7 @@ def test_a_load_that_saturates_all_disks_moves_no_leader(monkeypatch):
                 await client.put(key, bytes(10_000))
 
         await asyncio.gather(*map(saturate, "abcdefgh"))
-        assert cluster.must_lead.up.replicas.disk.speed.tail_s > 0.1
+        assert cluster.must_lead.up.replicas.disk.speed.mean_s > 0.1
         assert ballots(cluster) == before
 
     run(scenario)

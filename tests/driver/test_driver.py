@@ -261,7 +261,9 @@ async def test_deadlines_expire_during_slow_and_hung_syncs(clock: VirtualClock) 
     for seconds in (1.0, 2 * SLOW_DISK_S):
         call = RecordedCall(put(), deadline=clock.now() + seconds)
         rig.group.submit(call)
-        await clock.sleep(seconds + 2 * RESOLUTION_S)
+        while clock.now() < call.deadline + 2 * RESOLUTION_S:  # A leader without a quorum would reroute the call.
+            await rig.hear(2, m.HeartbeatAck(rig.ballot, 1, 1))
+            await clock.sleep(RESOLUTION_S)
         assert call.reply.error.detail.reason == Reason.DEADLINE
     rig.runner.gate.set()
     await rig.stop()

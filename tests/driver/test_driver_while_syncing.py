@@ -12,7 +12,7 @@ from tests.shard.driver_rig import LEADER, DriverRig
 
 
 @virtual_time
-async def test_overdue_read_index_request_waits_for_the_sync(clock: VirtualClock) -> None:
+async def test_overdue_read_index_request_is_repeated_during_the_sync(clock: VirtualClock) -> None:
     rig = DriverRig(clock)
     await rig.follow(b"")
     rig.group.submit(RecordedCall(bounded_get(0), deadline=1e9))
@@ -20,13 +20,12 @@ async def test_overdue_read_index_request_waits_for_the_sync(clock: VirtualClock
     assert rig.done[-1] == "send ReadIndexRequest"
     rig.runner.gate.clear()
     await rig.hear(2, m.Accept(LEADER, (Entry(2, LEADER, b""),), 0))
-    with patch.object(rig.group, "step_consensus", wraps=rig.group.step_consensus) as step:
+    with patch.object(rig.group, "step_ahead", wraps=rig.group.step_ahead) as step:
         await clock.sleep(rig.group.read_index.deadline - clock.now() + 0.1)
     assert not rig.task.done()
     assert step.call_count <= 20
+    assert rig.done.count("send ReadIndexRequest") == 2
     rig.runner.gate.set()
-    await turns()
-    assert rig.done.count("send ReadIndexRequest") == 2, "the request must be repeated after the sync"
     await rig.stop()
 
 

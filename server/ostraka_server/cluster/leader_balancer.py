@@ -18,7 +18,7 @@ from ostraka.transport import STATUS, Transport, TransportError
 from ostraka.v1.cluster_pb2 import StatusRequest
 from ostraka_server.cluster.slow_node import SlowNode
 from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.hosting.disk_speed import LONG_SYNC_S
+from ostraka_server.hosting.disk_speed import has_long_syncs
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
@@ -349,6 +349,8 @@ class LeaderBalancer:
             return explanations.unstable(node.name)
         if why := ranking.why_avoided(node.id):
             return why
+        if has_long_syncs(self._board, node.id):
+            return f"the syncs of node {node.name} are so slow that a transfer would pause the shard: check its disk"
         if lead.is_behind(node.id):
             return f"node {node.name} is catching up"
         if not lead.is_responsive(node.id, now):
@@ -415,7 +417,7 @@ class LeaderBalancer:
         # The leader, the voters and the preferred zones may have changed during the request.
         if not group.leads or target not in group.successors() or zones_before != self._zones:
             return
-        if not self._must_leave and self._may_be_slow(target):
+        if not self._must_leave and self._is_slow(target):
             return
 
         if decline is None:
@@ -438,13 +440,9 @@ class LeaderBalancer:
             )
         self._declines[name] = _PastDecline(self._clock.now(), decline.why)
 
-    def _may_be_slow(self, node: NodeId) -> bool:
-        """Return whether a node is slow, or has just started and has yet to measure its disk."""
+    def _is_slow(self, node: NodeId) -> bool:
         notices = self._board.of_node(node)
-        if notices is None:
-            return False
-        is_unmeasured = notices.HasField("sync_us") and notices.sync_us == 0
-        return notices.is_slow or is_unmeasured
+        return notices is not None and notices.is_slow
 
     async def _reason_to_decline(self, name: str) -> _Decline | None:
         """Request a node's status, and return why it must not lead another shard now, or None."""
@@ -464,11 +462,6 @@ class LeaderBalancer:
             return _Decline("it is not ready", is_expected=True)
         return None
 
-    def _has_long_syncs(self, *nodes: NodeId) -> bool:
-        """Return whether the syncs of a transfer between these nodes would pause a shard for seconds."""
-        posted = filter(None, map(self._board.of_node, nodes))
-        return any(notices.sync_us > 1e6 * LONG_SYNC_S for notices in posted)
-
     def _has_diverged(self, node: NodeId, group: int) -> bool:
         notice = self._board.of_replica(node, group)
         return notice is not None and notice.diverged
@@ -476,7 +469,7 @@ class LeaderBalancer:
     def _may_balance_to(self, node: NodeRecord, ranks: Mapping[NodeId, Rank]) -> bool:
         """Return whether a transfer to this voter would be quick, and would give the shard no worse leader."""
         own = self._roster.own.id
-        return not self._has_long_syncs(own, node.id) and ranks[node.id].may_share_with(ranks[own])
+        return not has_long_syncs(self._board, own, node.id) and ranks[node.id].may_share_with(ranks[own])
 
     def _choose_offer(self, system: Group) -> _Offer | None:
         """Return the next transfer that balances the leaders or takes one off a node that must leave, or None."""

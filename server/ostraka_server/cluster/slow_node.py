@@ -1,12 +1,16 @@
-"""Takes the leaderships off this node while its CPU or its disk is too slow."""
+"""Takes the leaderships off this node while its CPU or its disk is too slow, or while they wait for one long sync."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from math import inf
+from typing import NamedTuple
 
 from ostraka.clock import Clock
+from ostraka_server.calls.call import Call
+from ostraka_server.driver.driver import SLOW_DISK_S
+from ostraka_server.hosting.disk_speed import FLOOR_S, is_much_slower, scaled_s
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import NodeRecord, State
@@ -25,7 +29,17 @@ SLOW_S = 60.0
 SLOW_MAX_S = 3600.0
 """`SLOW_S` doubles with each relapse up to this, so that a load which overwhelms every leader stops circling."""
 
+HAND_OVER_S = SLOW_DISK_S - 0.3
+"""After this long in one sync, leaders hand over, so that their successors are elected before the node falls silent."""
+
 log = logging.getLogger("ostraka.node")
+
+
+class _WaitingWrite(NamedTuple):
+    """The write of a group that has waited longest, and since when it has been that."""
+
+    call: Call
+    since: float
 
 
 class SlowNode:
@@ -50,12 +64,20 @@ class SlowNode:
         self._slow_cause = Slowness.CPU
         self._log_limiter = LogLimiter(clock)
 
+        self._waiting_writes: dict[int, _WaitingWrite] = {}
+        """The longest waiting write of each group that this node leads, as of the last report of a long sync."""
+        self._yielded_at: dict[int, float] = {}
+        """When a successor was last asked to take over each group."""
+        replicas.driver.on_long_wait = self._handle_long_sync
+
     def handle_timely_check(self) -> bool:
         """Publish whether this node still counts as slow. Return whether a slow disk has made it yield leaderships."""
         self._late_checks = 0
         self._late_checks_to_yield = LATE_CHECKS
-        if self._replicas.disk.speed.is_slow:
-            has_yielded = self._yield_for_slow_disk()
+        disk = self._replicas.disk.speed
+        if disk.is_slow:
+            self._stay_slow(Slowness.DISK)
+            has_yielded = self._yield_for_disk(self._replicas.groups.values(), disk.mean_s)
             if has_yielded:
                 return True
 
@@ -78,19 +100,53 @@ class SlowNode:
         if self._late_checks < self._late_checks_to_yield:
             return
 
-        yielded = self._yield_leaderships()
+        disk = self._replicas.disk.speed
+        yielded = self._yield_leaderships(self._replicas.groups.values(), disk.mean_s if disk.is_slow else None)
         if yielded:
             self._late_checks_to_yield = 2 * self._late_checks
             what = "this node is too slow to lead and is giving up leadership: check whether it has enough CPU"
             log.warning(what, extra=fields(behind_ms=round(1000 * late_s), groups=yielded))
 
-    def _yield_for_slow_disk(self) -> bool:
-        """Yield the leaderships that can do without this node's disk, and return whether there are any."""
-        self._stay_slow(Slowness.DISK)
-        yielded = self._yield_leaderships()
+    def _handle_long_sync(self) -> None:
+        """Yield the leaderships whose writes wait for the sync in progress, or all of them if none can continue."""
+        driver = self._replicas.driver
+        led = [group for group in self._replicas.groups.values() if group.leads]
+        blocked = self._find_blocked(led)
+
+        waited_s, size = driver.unfinished_sync
+        if waited_s >= HAND_OVER_S or driver.is_backlog_full:
+            blocked = led
+        sync_s = scaled_s(waited_s, size)
+        if sync_s > FLOOR_S and self._yield_for_disk(blocked, sync_s):
+            self._stay_slow(Slowness.DISK)
+            self._board.on_news()
+
+    def _find_blocked(self, led: Iterable[Group]) -> list[Group]:
+        """Return the groups in which the same write has waited for half an election timeout of the current sync."""
+        now = self._clock.now()
+        sync_began = self._replicas.driver.disk_busy_since
+        earlier_writes = self._waiting_writes
+        self._waiting_writes = {}
+
+        blocked = []
+        for group in led:
+            call = group.proposer.writes.longest_waiting()
+            if call is None:
+                continue
+            waiting = earlier_writes.get(group.id)
+            if waiting is None or waiting.call is not call or waiting.since < sync_began:
+                waiting = _WaitingWrite(call, now)
+            self._waiting_writes[group.id] = waiting
+            if now >= waiting.since + group.replica.config.election_timeout_s / 2:
+                blocked.append(group)
+        return blocked
+
+    def _yield_for_disk(self, groups: Iterable[Group], sync_s: float) -> bool:
+        """Yield those of the leaderships that can do without this node's disk, and return whether there are any."""
+        yielded = self._yield_leaderships(groups, sync_s)
         what = "this node is too slow to lead and is giving up leadership: check its disk"
         if yielded and self._log_limiter.is_due(what):
-            log.warning(what, extra=fields(sync_ms=round(1000 * self._replicas.disk.speed.tail_s), groups=yielded))
+            log.warning(what, extra=fields(sync_ms=round(1000 * sync_s), groups=yielded))
         return yielded > 0
 
     def _stay_slow(self, cause: Slowness) -> None:
@@ -103,49 +159,64 @@ class SlowNode:
         self._slow_cause = cause
         self._board.slowness = cause
 
-    def _yield_leaderships(self) -> int:
-        """Ask other nodes to take over the groups that this node leads, and return the number of those groups."""
+    def _yield_leaderships(self, groups: Iterable[Group], sync_s: float | None) -> int:
+        """Ask other nodes to take over those groups that this node leads, and return their number.
+
+        `sync_s` is the duration of this node's syncs if its disk is slow, and otherwise None.
+        """
+        now = self._clock.now()
         yielded = 0
-        for number, group in self._replicas.groups.items():
+        for group in groups:
+            # Two successors that are asked in quick succession would compete in their elections.
             lead = group.replica.leadership
-            if lead is None:
+            is_electing = now < self._yielded_at.get(group.id, -inf) + group.replica.config.election_timeout_s
+            if lead is None or is_electing:
                 continue
 
             ranking = rank_as_leader(self._roster, self._board, group.id, group.replica.others)
-            better = self._better_leaders(group, lead, ranking)
-            ranks = {node.replica_in(number): ranking.ranks[node.id] for node in better}
+            better = self._better_leaders(group, lead, ranking, sync_s)
+            ranks = {node.replica_in(group.id): ranking.ranks[node.id] for node in better}
             best = [replica for replica, rank in ranks.items() if rank == min(ranks.values())]
             if lead.yield_leadership(ranks, best):
+                self._yielded_at[group.id] = now
+                self._replicas.driver.wake(group)
                 yielded += 1
         return yielded
 
-    def _better_leaders(self, group: Group, lead: Leadership, ranking: Ranking) -> Iterator[NodeRecord]:
+    def _better_leaders(
+        self, group: Group, lead: Leadership, ranking: Ranking, sync_s: float | None
+    ) -> Iterator[NodeRecord]:
         """Yield the voters that would lead a group better than this slow node."""
-        disk = self._replicas.disk.speed
         others = [voter for node, voter in ranking.voters.items() if node != self._roster.own.id]
-        fast_voters = {voter.node.id for voter in others if self._is_fast(voter, group, lead)}
+        if sync_s is None:
+            yield from (voter.node for voter in others if _is_able(voter, ranking, has_faster_disk=False))
+            return
 
-        # A voter's *supporters* are the fast voters that it can reach, including itself. They would form its quorum.
-        for voter in others:
-            rank = ranking.ranks[voter.node.id]
-            if voter.notices is None:  # Releases before 0.3 send none.
-                is_able = voter.node.state is State.ACTIVE
-                supporters = fast_voters
-            else:
-                # A voter counts as slow for a while after it has recovered (`_stay_slow`). That must not keep the
-                # leadership on a disk that is far slower now.
-                has_faster_disk = disk.is_slow and voter.notices.sync_us > 0 and voter.node.id in fast_voters
-                is_able = not rank.is_unfit and (has_faster_disk or not rank.is_slow)
-                supporters = fast_voters.difference(voter.notices.observations.unreachable)
-
-            # No write would become faster if the next leader or its quorum had a slow disk too.
-            has_fast_quorum = voter.node.id in fast_voters and len(supporters) >= group.replica.quorum
-            needs_slow_disk = disk.is_slow and not has_fast_quorum
-            if is_able and not needs_slow_disk:
+        # No write would become faster if the next leader or its quorum had a slow disk too.
+        fast = [voter for voter in others if self._is_fast(voter, group, lead, sync_s)]
+        for voter in fast:
+            # A voter's *supporters* are the fast voters that it can reach, including itself.
+            unreachable = () if voter.notices is None else voter.notices.observations.unreachable
+            supporters = [other for other in fast if other.node.id not in unreachable]
+            has_faster_disk = voter.notices is not None and voter.notices.sync_us > 0
+            if len(supporters) >= group.replica.quorum and _is_able(voter, ranking, has_faster_disk=has_faster_disk):
                 yield voter.node
 
-    def _is_fast(self, voter: Candidate, group: Group, lead: Leadership) -> bool:
-        """Return whether a voter responds, and either has a faster disk than this node or sends no notices."""
-        if not lead.reaches(voter.node.replica_in(group.id), self._clock.now()):
+    def _is_fast(self, voter: Candidate, group: Group, lead: Leadership, sync_s: float) -> bool:
+        """Return whether a voter responds and votes, and either has a faster disk or sends no notices."""
+        now = self._clock.now()
+        replica = voter.node.replica_in(group.id)
+        if not lead.reaches(replica, now) or lead.is_vote_overdue(replica, now):
             return False
-        return voter.notices is None or self._replicas.disk.speed.is_slower_than(voter.notices.sync_us)
+        return voter.notices is None or is_much_slower(sync_s, voter.notices.sync_us)
+
+
+def _is_able(voter: Candidate, ranking: Ranking, *, has_faster_disk: bool) -> bool:
+    """Return whether a voter may take over from a slow leader."""
+    if voter.notices is None:  # Releases before 0.3 send none.
+        return voter.node.state is State.ACTIVE
+
+    # A voter counts as slow for a while after it has recovered (`_stay_slow`). That must not keep the leadership on a
+    # disk that is far slower now.
+    rank = ranking.ranks[voter.node.id]
+    return not rank.is_unfit and (has_faster_disk or not rank.is_slow)

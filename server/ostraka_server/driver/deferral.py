@@ -9,6 +9,7 @@ the latest.
 Rule 3. Accepts for a follower that serves reads are not deferred, because its reads wait for them.
 Rule 4. A deferred Accept is also sent once an entry has waited `DEFERRED_S` for its quorum, or when the Accept reaches
 half a window of entries or exceeds `DEFERRED_BYTES_MAX`.
+Rule 5. No Accept is deferred while the leader's own sync is late, because the quorum then needs one more follower.
 """
 
 from __future__ import annotations
@@ -57,6 +58,12 @@ class Deferral:
             self._set_timer(self._clock.now() + DEFERRED_S)
         else:
             self._pass_on(group, to, message)
+
+    def release(self) -> None:
+        """Put all deferred Accepts into the outbox."""
+        deferred, self._deferred = self._deferred, {}
+        for (group, to), accept in deferred.items():
+            self._pass_on(group, to, accept)
 
     def _can_wait(self, group: Group, to: ReplicaId, accept: Accept) -> bool:
         leadership = group.replica.leadership

@@ -2,6 +2,7 @@
 
 Each iteration persists, syncs, sends and applies. It handles all input that has arrived, and input that arrives during
 its sync waits for the next iteration. Batches therefore grow under load, and nothing is delayed on an idle node.
+If the sync is late, the groups continue without it ("Running ahead of the log" in DESIGN.md).
 """
 
 from __future__ import annotations
@@ -35,6 +36,15 @@ from ostraka_server.values import Ballot, Entry, ReplicaId
 DECIDED_BYTES_MAX = 1 << 20
 """The payload bytes in one read of the log, and so in one batch for a fetch. At least one entry is always read."""
 
+LATE_DISK_S = 0.005
+"""If the log is busy for longer, the groups run ahead of it. Until then, their input forms the next batch."""
+
+LOG_BACKLOG_BYTES_MAX = 32 << 20
+"""The payload bytes of all groups that may wait for the next sync while the groups run ahead of the log."""
+
+WAIT_REPORT_INTERVAL_S = 0.1
+"""How often `Driver.on_long_wait` is called while the groups run ahead of the log."""
+
 SLOW_DISK_S = 3.0
 """If a sync or a truncation takes longer, the node stops sending heartbeats, so that other nodes take over."""
 
@@ -66,7 +76,6 @@ class DriverLog(Protocol):
     def accept(self, group: int, slot: int, ballot: Ballot, payload: bytes) -> None: ...
     def decided(self, group: int, through: int) -> None: ...
     def flush(self) -> None: ...
-    def confirm(self) -> None: ...
     def read(self, group: int, first: int, through: int, max_bytes: int) -> Sequence[Entry]: ...
     def truncate(self, group: int, base: int) -> None: ...
 
@@ -94,10 +103,11 @@ class Driver:
     """Runs the groups of one node. `run` ends only with an exception, which is fatal for the node.
 
     To *step* a group is to let it process its queued input and its timers. To *wake* it is to include it in the next
-    iteration. A group advances in three ways:
+    iteration. A group advances in four ways:
 
     - `iterate` steps it, and handles all of its output (a `Ready`).
     - While an iteration waits for the disk, `_step_consensus` sends only the output that needs no sync.
+    - Once the disk is late, `_iterate_ahead` also lets it propose, serve reads, and apply what a quorum has decided.
     - Votes (`_count_vote`) and the heartbeats of idle groups (`_send_idle_heartbeats`, `_try_idle_heartbeat`) are
       handled directly, because most of them do not need an iteration for that group.
     """
@@ -118,10 +128,18 @@ class Driver:
         self._schedule = Schedule(clock)
         self._outbox = ReplicaOutbox(transport, self._on_backlog)
         self._fetch_streams: dict[int, dict[ReplicaId, FetchStream]] = {}
-        self._post_to = Deferral(self._outbox, clock).put
+        self._deferral = Deferral(self._outbox, clock)
+        self._post_to = self._deferral.put
         """Queues a message for another replica."""
         self.disk_busy_since = inf
         """The time since which the driver has been waiting for the disk, or infinity."""
+        self._has_late_timer = False
+        self._late_wait_began = -inf
+        """The value of `disk_busy_since` in the latest wait that has lasted for `LATE_DISK_S`."""
+        self.backlog_bytes = 0
+        """The payload bytes of the entries that the groups have accepted while they ran ahead of the log."""
+        self.on_long_wait: Callable[[], None] = lambda: None
+        """Called periodically while the groups run ahead of the log."""
         self.apply_budget = ApplyBudget(clock.now)
         """The time budget for applying entries. All groups share it, and each iteration of the driver renews it."""
         self.iteration_seconds = seconds()
@@ -130,8 +148,7 @@ class Driver:
         self._syncs = deque[tuple[float, int]](maxlen=SYNCS_KEPT)
         """The seconds and the payload bytes of each sync since the last `take_syncs`."""
         self._syncing_bytes = 0
-        """The payload bytes that `_persist` has appended for the current sync."""
-        self._wants_probe = False
+        """The payload bytes that `_persist` has appended for the current sync, or 0 if there is none."""
         self.sync_seconds = seconds()
         self.sync_entries = quadrupling(1, 4096)
         self.sync_bytes = quadrupling(64, 16 << 20)
@@ -191,11 +208,15 @@ class Driver:
         self._syncs.clear()
         return syncs
 
-    def probe_disk(self) -> None:
-        """Sync the log soon, only to measure the disk. Do nothing if the disk is already busy."""
-        if self.disk_busy_since == inf:
-            self._wants_probe = True
-            self._schedule.request_iteration()
+    @property
+    def unfinished_sync(self) -> tuple[float, int]:
+        """The seconds for which the log has been busy so far, and the payload bytes that it is writing."""
+        return max(0.0, self._clock.now() - self.disk_busy_since), self._syncing_bytes
+
+    @property
+    def is_backlog_full(self) -> bool:
+        """Whether the groups must accept no further entries until the log is free."""
+        return self.backlog_bytes >= LOG_BACKLOG_BYTES_MAX
 
     async def truncate_and_wait(self, group: int, base: int) -> None:
         """Remove a group's entries through `base` from the log, and return once the truncation is durable."""
@@ -205,7 +226,7 @@ class Driver:
     async def use_log(self, work: Callable[[], T]) -> T:
         """Run a blocking function on the log's thread, between two iterations, and return its result.
 
-        An exception in it is fatal for the node.
+        The log then has all entries that were applied before this call. An exception in `work` is fatal for the node.
         """
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._log_jobs.append((work, done))
@@ -244,6 +265,10 @@ class Driver:
         if self._outbox.batches_heartbeats and began >= self._schedule.next_deadline:
             self._send_idle_heartbeats(began)
 
+        # This iteration syncs the whole backlog. A later job may depend on a later entry, so it waits for the next one.
+        self.backlog_bytes = 0
+        due_jobs = len(self._log_jobs)
+
         groups = self._schedule.start_iteration(began)
         steps = []
         for group in groups:
@@ -271,11 +296,8 @@ class Driver:
         # The log allows one call at a time, so all other work on it runs here, between two syncs.
         if self._truncations:
             await self._truncate()
-        if self._wants_probe:
-            self._wants_probe = False
-            probe_s = await self._on_disk(self._probe_log)
-            self._syncs.append((probe_s, 0))  # A probe has no payload.
-        while self._log_jobs:
+        while due_jobs:
+            due_jobs -= 1
             work, done = self._log_jobs.pop(0)
             result = await self._on_disk(work)
             if not done.cancelled():
@@ -322,12 +344,13 @@ class Driver:
             for group, ready in led:
                 if not group.is_closed:
                     group.apply_durable(ready)
-            await self._wait_for_disk(syncing)
+            await self._wait_for_disk(syncing, steps)
         finally:
             # Even after an error, the log must not be used or closed while its thread is still writing.
             sync_s = await syncing
             self.sync_seconds.observe(sync_s)
             self._syncs.append((sync_s, self._syncing_bytes))
+            self._syncing_bytes = 0
 
     def _send(self, steps: Steps) -> None:
         """Send the messages that had to wait for the sync, and respond to fetches."""
@@ -394,12 +417,6 @@ class Driver:
         self._log.flush()
         return self._clock.now() - began
 
-    def _probe_log(self) -> float:
-        """Return the seconds that a minimal write and its sync take. This runs in the log's thread."""
-        began = self._clock.now()
-        self._log.confirm()
-        return self._clock.now() - began
-
     async def _on_disk(self, work: Callable[[], T]) -> T:
         """Run `work` on the log's thread. Wait for its end even after an error, because it is still using the log."""
         working = self._start_on_disk(work)
@@ -414,21 +431,23 @@ class Driver:
         working.add_done_callback(lambda _: self._schedule.interrupt())
         return working
 
-    async def _wait_for_disk(self, working: asyncio.Future[T]) -> None:
-        """Keep heartbeats and range reads going until `working` is done, so that a slow sync deposes no leader."""
-        self.disk_busy_since = self._clock.now()
+    async def _wait_for_disk(self, working: asyncio.Future[T], syncing: Steps = ()) -> None:
+        """Keep the groups going until `working` is done. `syncing` has the output that it makes durable."""
+        began = self.disk_busy_since = self._clock.now()
+        if not self._has_late_timer:  # A running timer is reused, so most syncs set none.
+            self._set_late_timer()
+
         schedule = self._schedule
-        # A leader that cannot write for this long should be replaced, so its heartbeats stop then.
-        silent_from = self.disk_busy_since + SLOW_DISK_S
         while not working.done():
-            now = self._clock.now()
+            if self._late_wait_began == began:
+                await self._wait_for_late_disk(working, syncing)
+                break
             if schedule.has_work:
-                if now < silent_from:
-                    self._step_consensus(now)
+                self._step_consensus(self._clock.now())
                 if self._step_scans():
                     await next_turn()
                     continue
-            await schedule.sleep(schedule.next_consensus_deadline if now < silent_from else inf)
+            await schedule.sleep(schedule.next_consensus_deadline)
 
         now = self._clock.now()
         if now - self.disk_busy_since >= LONG_DISK_WAIT_S:
@@ -441,6 +460,86 @@ class Driver:
             self._post(group, group.step_consensus(now))
             self._schedule.update_consensus(group)
         self._outbox.send()
+
+    def _set_late_timer(self) -> None:
+        self._has_late_timer = True
+        self._clock.call_at(self.disk_busy_since + LATE_DISK_S, partial(self._on_late_timer, self.disk_busy_since))
+
+    def _on_late_timer(self, wait_began: float) -> None:
+        self._has_late_timer = False
+        if self.disk_busy_since == wait_began:
+            self._late_wait_began = wait_began
+            self._schedule.interrupt()
+        elif self.disk_busy_since < inf:  # The timer was set for an earlier wait.
+            self._set_late_timer()
+
+    # Running ahead of a late disk
+
+    async def _wait_for_late_disk(self, working: asyncio.Future[T], syncing: Steps) -> None:
+        """Let the groups run ahead of the log until `working` is done, or until the node must fall silent."""
+        schedule = self._schedule
+        for group, ready in syncing:
+            if not group.is_closed:
+                group.finish_ahead(ready)
+                schedule.wake(group)
+
+        # A leader that cannot write for this long should be replaced, so its heartbeats stop then.
+        silent_from = self.disk_busy_since + SLOW_DISK_S
+        report_at = self.disk_busy_since + WAIT_REPORT_INTERVAL_S
+        ahead: dict[Group, None] = {}
+        while not working.done() and (now := self._clock.now()) < silent_from:
+            if now >= report_at:
+                report_at = now + WAIT_REPORT_INTERVAL_S
+                self.on_long_wait()
+            ahead.update(dict.fromkeys(self._iterate_ahead(now)))
+            if schedule.has_work:
+                await next_turn()
+            else:
+                await schedule.sleep(min(schedule.next_deadline, report_at, silent_from))
+
+        if not working.done():
+            ahead.update(dict.fromkeys(self._groups.values()))
+            await self._stay_silent(working)
+
+        for group in ahead:
+            group.end_ahead()
+        if self._truncations or self._log_jobs:  # `_iterate_ahead` has used up their request.
+            schedule.request_iteration()
+
+    def _iterate_ahead(self, now: float) -> Sequence[Group]:
+        """Run an iteration that does not use the log, and return its groups. Their records and votes stay in memory."""
+        if self._outbox.batches_heartbeats and now >= self._schedule.next_deadline:
+            self._send_idle_heartbeats(now)
+
+        groups = self._schedule.start_iteration(now)
+        previews = []
+        for group in groups:
+            preview = group.step_ahead(now, is_backlog_full=self.is_backlog_full)
+            self.backlog_bytes += sum([len(entry.payload) for entry in (*preview.entries, *preview.learned)])
+            self._post(group, preview.before_sync)
+            previews.append((group, preview))
+        self._deferral.release()
+        self._outbox.send()
+
+        self.apply_budget.renew()
+        for group, preview in previews:
+            group.finish_ahead(preview)
+            if group.applier.lags and group.applier.unread is None:  # The log must not be read while it is busy.
+                group.applier.resume()
+            self._hosted[group.id].on_applied()
+            self._schedule.update(group)
+        self._step_scans()
+        return groups
+
+    async def _stay_silent(self, working: asyncio.Future[T]) -> None:
+        """Process no messages until `working` is done. Only the range reads that have begun continue."""
+        for group in list(self._groups.values()):
+            group.divert_reads()
+        while not working.done():
+            if self._step_scans():
+                await next_turn()
+            else:
+                await self._schedule.sleep(inf)
 
     # Messages
 

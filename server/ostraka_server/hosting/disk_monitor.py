@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from ostraka.clock import Clock
 from ostraka_server.calls import errors
@@ -13,14 +13,16 @@ from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.driver.driver import SLOW_DISK_S, Driver
 from ostraka_server.gateway.executor import Shortage
 from ostraka_server.hosting.delete_space import delete_bytes
-from ostraka_server.hosting.disk_speed import CHECK_INTERVAL_S, DiskSpeed
+from ostraka_server.hosting.disk_speed import DiskSpeed
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.space_recovery import SpaceRecovery
-from ostraka_server.membership.directory import NodeId
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.runner import TimedRunner
 from ostraka_server.shard.group import Group
+
+CHECK_INTERVAL_S = 0.5
+"""The time between two checks of the disk."""
 
 HUNG_STORE_S = 15.0
 """How long a job of the stores' thread may make no progress before the disk counts as hung.
@@ -121,36 +123,10 @@ class DiskMonitor:
         now = self._clock.now()
         unfinished_sync_s = previous_check_at - self._driver.disk_busy_since
         self.speed.note_duration(unfinished_sync_s, now)
-        self.speed.check(self._driver.take_syncs(), self._peer_sync_times(), now)
 
-        if self.speed.needs_probe and self._may_probe():
-            self._driver.probe_disk()
-
-    def _peer_sync_times(self) -> Iterator[list[float | None]]:
-        """Yield the published sync times of all other live nodes, and then of the other voters of each shard.
-
-        The times are in seconds. None stands for a node that has published none.
-        """
         own = self._roster.own.id
-        published: dict[NodeId, float | None] = {}
-        for peer, notices in self._board.current():
-            if peer != own:
-                published[peer] = notices.sync_us / 1e6 if notices.sync_us else None
-        yield list(published.values())
-
-        # The disks of nodes that do not vote in a shard say nothing about its best leader.
-        if self.speed.is_above_floor:
-            voter_sets = {group.replica.others for group in self._driver.groups.values() if group.replica.is_voter}
-            for voters in voter_sets:
-                nodes = map(self._roster.directory.node, voters)
-                yield [None if node is None else published.get(node.id) for node in nodes]
-
-    def _may_probe(self) -> bool:
-        # A write to a full disk can fail, which would stop the node.
-        has_space = self._reserve.free_bytes >= self._reserve.floor_bytes
-
-        # An election measures the disk anyway, and must not wait for a probe.
-        return has_space and any(group.replica.leader is not None for group in self._driver.groups.values())
+        peers_us = [notices.sync_us for node, notices in self._board.current() if node != own]
+        self.speed.check(self._driver.take_syncs(), peers_us, now)
 
     def _check_space(self) -> None:
         """Record which nodes are full, update the reserve's estimates, and adapt each replica to the free space."""
@@ -164,6 +140,7 @@ class DiskMonitor:
         replicas = self._hosted.values()
         self._reserve.merge_bytes = max((hosted.store.merge_bytes for hosted in replicas), default=0)
         self._reserve.delete_bytes = max((delete_bytes(hosted.store) for hosted in replicas), default=0)
+        self._reserve.backlog_bytes = self._driver.backlog_bytes
         self._reserve.history_bytes = sum(hosted.history_bytes for hosted in replicas)
 
         is_full = self._reserve.refusal is not None

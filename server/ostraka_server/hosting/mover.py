@@ -20,11 +20,13 @@ waits for these conditions:
    them.
 5. The conditions hold after every earlier slot has been applied. The leader pauses its proposals, waits for those in
    flight, and checks again. If a slot below the seal were undecided, a later leader could decide a split in it.
+   The leader also waits for its own log, because condition 3 counts its copy.
 6. The rows of a running voter are compared before it is removed. `consistency/removals.py` provides this condition as a
    `RemovalGuard`.
 
 A leader that the move removes first tries once to transfer leadership to a voter that stays, because the former leader
-is the first to campaign in the next epoch. If no voter stays or the transfer fails, it proposes the seal itself.
+is the first to campaign in the next epoch. If no voter with a fast disk stays, or if the transfer fails, it proposes
+the seal itself.
 """
 
 from __future__ import annotations
@@ -42,6 +44,7 @@ from ostraka.clock import Clock
 from ostraka_server.driver.driver import SLOW_DISK_S
 from ostraka_server.epochs import Voters
 from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.hosting.disk_speed import has_long_syncs
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeId, State
@@ -228,7 +231,9 @@ class Mover:
         if group.replica.id in next_voters:
             return None
         for replica in group.successors():
-            is_eligible = replica in next_voters and not self._has_diverged(group, replica)
+            node = self._roster.directory.node(replica)
+            is_quick = node is not None and not has_long_syncs(self._board, node.id)
+            is_eligible = is_quick and replica in next_voters and not self._has_diverged(group, replica)
             if is_eligible and not self._why_behind(group, replica, decided):
                 return replica
         return None
@@ -239,7 +244,8 @@ class Mover:
         assert leadership is not None
 
         def is_drained() -> bool:
-            return group.replica.leadership is not leadership or group.machine.applied_slot + 1 >= leadership.next_slot
+            has_applied_all = group.machine.applied_slot + 1 >= leadership.next_slot
+            return group.replica.leadership is not leadership or (has_applied_all and not group.applier.is_ahead)
 
         group.proposer.pause()
         try:

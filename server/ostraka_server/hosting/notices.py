@@ -18,14 +18,20 @@ def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, lea
     replica = group.replica
     machine = group.machine
     received_bytes, snapshot_bytes = hosted.sink.progress
+    is_serving = replica.serving and not group.is_sealing  # The seal may name voters that this notice does not.
+
+    # A serving leader's slots say what the shard has acknowledged. Any other replica's say what its own copy holds.
+    decided_through = replica.decided_through if is_serving else group.synced_through
+    applied_slot = replica.applied_through() if is_serving else replica.lag.applied_through()
+
     notice = Notice(
         group=group.id,
         epoch=replica.configuration.epoch,
         voters=encode_voters(group.voters),
         epoch_began=replica.configuration.began,
         round=replica.ballot.round,
-        serving=replica.serving and not group.is_sealing,  # The seal may name voters that this notice does not.
-        decided_through=replica.decided_through,
+        serving=is_serving,
+        decided_through=decided_through,
         has_store=group.has_own_store or group.is_verifying,
         store_bytes=hosted.store_bytes,
         received_bytes=received_bytes,
@@ -47,7 +53,7 @@ def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, lea
         notice.split_slot = machine.key_range.began
         notice.split_revision = split_revision
         notice.feature_level = machine.level
-        notice.applied_slot = replica.lag.applied_through()
+        notice.applied_slot = applied_slot
         for child in machine.key_range.children:
             notice.children.add(group=child.group, start=child.start, revision=child.revision)
     return notice

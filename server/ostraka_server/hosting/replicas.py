@@ -183,7 +183,7 @@ class Replicas:
             caches=Caches(config.store.cache_bytes),
             memory=MemoryBudget(
                 groups=self.driver.groups.__len__,  # Unlike a lambda, this costs each write no Python call.
-                sizes=lambda: [group.applier.budgeted_bytes for group in self.groups.values()],
+                sizes=self._unwritten_sizes,
             ),
             change_buffers=ChangeBuffers(),
             reserved_memory=ReservedMemory(),
@@ -192,6 +192,10 @@ class Replicas:
             upkeep_queue=[],
             services=self,
         )
+
+    def _unwritten_sizes(self) -> list[int]:
+        """Return the bytes that wait in memory for each store, and those that wait for the log."""
+        return [*(group.applier.budgeted_bytes for group in self.groups.values()), self.driver.backlog_bytes]
 
     @property
     def groups(self) -> Mapping[int, Group]:
@@ -214,7 +218,7 @@ class Replicas:
         """Return the current state of all replicas on this node, to be sent to the other nodes."""
         revisions = {shard.group: shard.revision for shard in self.local.table.layout.shards}
         waits_for = self._mover.waits_for
-        slowness = Slowness.DISK if self.disk.speed.is_suspected else self._board.slowness
+        slowness = Slowness.DISK if self.disk.speed.is_slow else self._board.slowness
         notices = Notices(
             replicas=[
                 notice_of(hosted, revisions.get(number, 0), waits_for.get(number, ""), self._learners(hosted.group))
@@ -500,7 +504,8 @@ class Replicas:
         await self.splits.close()
         for hosted in self.hosted.values():
             await self._parts.verifier.abandon(hosted.store)
-            await hosted.flusher.flush()
+            if not hosted.group.applier.is_ahead:  # The driver has ended, so the log would never catch up.
+                await hosted.flusher.flush()
         for group in self.groups.values():
             group.applier.lose()  # A status request that arrives later must not read the closed stores.
 

@@ -5,7 +5,7 @@ since the replica was last current. It is large for exactly as long as the repli
 estimate of that work. It affects only which replica leads and serves, and never the safety of either.
 
 Rule 1: A replica was current at the time of a report if it has now applied the prefix that was reported then. An entry
-that is in the log but is not applied counts as missing.
+counts as missing until it is both applied and in the replica's durable log.
 Rule 2: A replica that has applied every reported entry has no lag. One that has not been current since its start has an
 infinite lag.
 Rule 3: A replica is also current if it has applied as much as the leader, whose heartbeats report that. An entry that
@@ -28,7 +28,7 @@ class Lag:
     def __init__(self, config: PaxosConfig, applied_through: Callable[[], int], decided_through: int) -> None:
         """Start with the replica's own decided prefix, which it may still have to apply."""
         self.applied_through = applied_through
-        """Returns the last slot that the state machine has applied."""
+        """Returns the last slot that the state machine has applied, and that the log has durably."""
         self.reported = decided_through
         """The end of the decided prefix that was reported last."""
         self.is_behind = False

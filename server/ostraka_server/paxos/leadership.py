@@ -12,6 +12,8 @@ Rule 8: Learners receive the periodic heartbeats, and nothing else. Their respon
 Rule 9: Leadership is never handed to a follower that is behind, because the group would pause until it has caught up.
 Rule 10: No voter keeps an *orphan*, an entry of an older ballot above the leader's last slot. Its proposer may be
 waiting for the outcome, and a later leader would adopt it. Such slots get no-ops, even if no write needs them.
+Rule 11: A leader keeps its role while the target of a transfer syncs its promise. The other voters would otherwise time
+out and start a competing election.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from math import inf
 
 from ostraka._shared.batches import batches_by_size
 from ostraka_server.epochs import SEAL_TAG, ends_epoch
@@ -36,6 +39,8 @@ BACKLOG_BYTES_MIN = 256 << 10
 """A smaller backlog of proposals says nothing about the rate of replication, and never counts as congestion."""
 FIRST_BACKLOG_BYTES_MAX = 1 << 20
 """The backlog that counts as congestion until the rate has been measured."""
+TRANSFER_TIMEOUTS_MAX = 8
+"""The election timeouts that the target of a transfer gets to sync its promise. It may need two slow syncs."""
 HEARTBEATS_KEPT = 64
 """The number of recent heartbeats whose send time the leader remembers."""
 
@@ -59,6 +64,8 @@ class LeadershipTransfer:
     deadline: float
     asked: bool = False
     """Whether the target has been sent its `TakeOver`."""
+    promising_until: float = -inf
+    """Until this time, the target's rejections mean that it is syncing the promise for its election."""
 
 
 class Leadership:
@@ -379,6 +386,13 @@ class Leadership:
         ack, _ = self._acks[follower]
         return ack.is_behind
 
+    def is_vote_overdue(self, follower: ReplicaId, now: float) -> bool:
+        """Return whether the oldest proposal was sent to the follower, and has waited half an election timeout."""
+        oldest = next(iter(self.pending.values()), None)
+        if oldest is None or now < oldest.sent_at + self._config.election_timeout_s / 2:
+            return False
+        return oldest.entry.slot in self._followers[follower].in_flight
+
     # Replication
 
     def _replicate(self, to: ReplicaId, entries: Sequence[Entry], ready: Ready) -> None:
@@ -475,6 +489,19 @@ class Leadership:
         self._send_periodic_heartbeats(now, ready)
         return True
 
+    def prolong_transfer(self, sender: ReplicaId, promised: Ballot, now: float) -> bool:
+        """Give the target of a transfer more time if a rejection shows its own election. Return whether it does."""
+        transfer = self.transfer
+        if transfer is None or not sender == promised.replica == transfer.target or now >= transfer.promising_until:
+            return False
+        transfer.deadline = now + self._config.election_timeout_s
+        return True
+
+    def on_pre_vote(self, candidate: ReplicaId) -> None:
+        """Stop prolonging a transfer whose target has begun another election, because its `Prepare` was lost."""
+        if self.transfer is not None and self.transfer.target == candidate:
+            self.transfer.promising_until = -inf
+
     def yield_leadership(self, candidates: Collection[ReplicaId], best: Collection[ReplicaId] = ()) -> bool:
         """Ask one of `candidates` to start an election without pausing proposals. Return False if none is suitable.
 
@@ -504,6 +531,7 @@ class Leadership:
         has_caught_up = ack.decided_through == self.decided_through and not ack.is_behind
         if has_caught_up and not transfer.asked:
             transfer.asked = True
+            transfer.promising_until = now + TRANSFER_TIMEOUTS_MAX * self._config.election_timeout_s
             ready.before_sync.append(Send(transfer.target, TakeOver(self.ballot)))
         elif ack.decided_through < self.decided_through and ack.nonce == self.nonce:
             # Only a response to the latest heartbeat triggers an early one, because duplicates would multiply.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import inf
 
 from ostraka_server.paxos.messages import Send
 from ostraka_server.values import Ballot, Entry, ReplicaId
@@ -31,6 +32,7 @@ class Ready:
     3. After that sync, `after_sync` is sent and `decided` is applied. The entries from `take_durable` need not wait for
     the sync. Neither do the reads in `confirmed`, which are served once their read index is applied.
     4. Messages to the replica itself are only ever in `after_sync`, so its own vote counts once it is durable.
+    5. A driver whose sync is late may apply `decided` before it, by the rules in `driver/DESIGN.md`.
     """
 
     before_sync: list[Send]
@@ -67,12 +69,13 @@ class Ready:
         """Whether the log must be synced before `after_sync` is sent and `decided` is applied."""
         return self.promise is not None or bool(self.entries) or bool(self.learned)
 
+    def first_written_slot(self) -> float:
+        """Return the lowest slot of the entries that must be appended to the log, or infinity if there are none."""
+        return min((entry.slot for entry in (*self.entries, *self.learned)), default=inf)
+
     def take_durable(self) -> Sequence[Entry]:
         """Remove and return the decided entries that an earlier sync has already made durable."""
-        first_unsynced = min((entry.slot for entry in (*self.entries, *self.learned)), default=None)
-        end = len(self.decided)
-        if first_unsynced is not None:
-            end = bisect_left(self.decided, first_unsynced, key=lambda entry: entry.slot)
+        end = bisect_left(self.decided, self.first_written_slot(), key=lambda entry: entry.slot)
         durable = self.decided[:end]
         self.decided = self.decided[end:]
         return durable

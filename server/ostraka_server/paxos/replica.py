@@ -63,6 +63,8 @@ from ostraka_server.values import NO_BALLOT, Ballot, Entry, ReplicaId
 if TYPE_CHECKING:
     from random import Random
 
+_NOTHING_PREVIEWED = 0, 0, 0
+
 
 class Replica:
     """One voter or learner of one group, through all epochs. `now` is in seconds and must never decrease."""
@@ -89,8 +91,10 @@ class Replica:
         self._epoch = Epoch(replica, configuration, durable.promised)
         self.acceptor = Acceptor(durable)
         self.catchup = CatchUp(config.heartbeat_s, config.election_timeout_s)
+        self.applied_through: Callable[[], int] = self._last_decided
+        """Returns the last applied slot. A host that applies entries some time after they are decided replaces this
+        and `lag.applied_through`."""
         self.lag = Lag(config, self._last_decided, self.decided_through)
-        """A host that applies entries some time after they are decided replaces `lag.applied_through`."""
         self._campaign: Campaign | None = None
         self.leadership: Leadership | None = None
         """The leader's state, or None if this replica is not the leader."""
@@ -100,6 +104,8 @@ class Replica:
         """The end of the decided prefix when this replica last stepped down."""
         self._timer = ElectionTimer(config, random, now)
         self._ready = Ready()
+        self._previewed = _NOTHING_PREVIEWED
+        """The numbers of accepted, learned and decided entries in `_ready` that `preview` has returned."""
         self._is_syncing = False
         """Whether the driver holds messages of this replica that wait for a sync."""
         self._unreached_report = NO_BALLOT, 0
@@ -165,7 +171,7 @@ class Replica:
     def has_applied_barrier(self) -> bool:
         """Whether this replica serves, and its state machine has applied the entries of all earlier leaders."""
         leadership = self.leadership
-        return leadership is not None and leadership.serving and self.lag.applied_through() >= leadership.barrier
+        return leadership is not None and leadership.serving and self.applied_through() >= leadership.barrier
 
     @property
     def knows_successor(self) -> bool:
@@ -420,9 +426,36 @@ class Replica:
         if self.leadership is not None:
             self.leadership.flush(self._ready)
         ready, self._ready = self._ready, Ready()
+        self._previewed = _NOTHING_PREVIEWED
         if ready.after_sync:
             self._is_syncing = True
         return ready
+
+    def preview(self) -> Ready:
+        """Return the new output for a driver that cannot use its log now.
+
+        The messages and reads that need no sync are removed. The entries are only shown, and `ready` returns them
+        again, together with the promise, the votes and the fetches to serve.
+        """
+        waiting = self._ready
+        if self.leadership is not None:
+            self.leadership.flush(waiting)
+
+        preview = Ready()
+        preview.before_sync = self.take_before_sync()
+        preview.confirmed = self.take_confirmed()
+        preview.failed_reads, waiting.failed_reads = waiting.failed_reads, []
+
+        accepted, learned, decided = self._previewed
+        preview.entries = waiting.entries[accepted:]
+        preview.learned = waiting.learned[learned:]
+        preview.decided = waiting.decided[decided:]
+        self._previewed = len(waiting.entries), len(waiting.learned), len(waiting.decided)
+        return preview
+
+    def first_unwritten_slot(self) -> float:
+        """Return the lowest slot of the entries that wait for `ready`, or infinity if there are none."""
+        return self._ready.first_written_slot()
 
     def _before_sync(self, to: ReplicaId, message: Message) -> None:
         self._ready.before_sync.append(Send(to, message))
@@ -728,6 +761,9 @@ class Replica:
         return is_deferred
 
     def _on_pre_prepare(self, sender: ReplicaId, message: PrePrepare, now: float) -> None:
+        if self.leadership is not None:
+            self.leadership.on_pre_vote(sender)
+
         is_new = message.ballot > self.ballot
         if is_new and sender == self.leader and self._timer.vouches(now):
             # A leader requests a pre-vote only after it has stepped down. It may have lost its quorum, so the other
@@ -855,7 +891,7 @@ class Replica:
         self.leadership = leadership
 
     def _unapplied(self) -> int:
-        return max(0, self.decided_through - self.lag.applied_through())
+        return max(0, self.decided_through - self.applied_through())
 
     def _on_take_over(self, sender: ReplicaId, message: TakeOver, now: float) -> None:
         if sender != self.leader or message.ballot != self.ballot:
@@ -910,7 +946,8 @@ class Replica:
             # A Nack reports no decided prefix, but a sender in a later epoch has decided at least the seal.
             self._on_later_epoch(sender, self.decided_through + 1, now)
         elif leadership is not None and message.ballot == leadership.ballot < message.promised:
-            self._step_down(now)
+            if not leadership.prolong_transfer(sender, message.promised, now):
+                self._step_down(now)
         elif campaign is not None and message.ballot == campaign.ballot < message.promised:
             self._campaign = None
             self._timer.restart(now)

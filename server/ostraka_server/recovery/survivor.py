@@ -123,7 +123,8 @@ def _inspect_open_replica(group: Group) -> InspectedReplica:
     if group.has_state:
         described.has_state = True
         described.diverged = group.is_outvoted
-        described.is_busy = machine.applied_slot < replica.decided_through or not group.has_own_store
+        is_settled = machine.applied_slot >= replica.decided_through and not group.applier.is_ahead
+        described.is_busy = not (is_settled and group.has_own_store)
         described.epoch = replica.configuration.epoch
         described.voters.extend(group.voters)
         described.start, described.end = machine.key_range.range

@@ -5,9 +5,11 @@ The applier also owns the replica's `StoreState`, and the flags for the steps of
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from math import inf
 
 from ostraka_server.commands.results import Result
 from ostraka_server.disk.store import DamagedStore
@@ -34,7 +36,7 @@ log = logging.getLogger("ostraka.group")
 
 
 class Backlog:
-    """The decided entries that are next to be applied, in slot order and without gaps. The log has all of them too."""
+    """The decided entries that are next to be applied, in slot order and without gaps. The log also gets them."""
 
     def __init__(self, applied: int) -> None:
         self._entries: deque[Entry] = deque()
@@ -112,6 +114,9 @@ class Applier:
         """The last slot that has been truncated from the log, or is about to be."""
         self.decided_through = decided_through
         """The last decided slot that a `Ready` has reported. Later slots are not in the log yet."""
+        self.first_unsynced: float = inf
+        """The lowest slot whose entry waits for a late sync, or infinity. The machine may have applied it."""
+        self._log_advanced = asyncio.Event()
         self.memory = memory
 
         self.store_state = StoreState.LOST if machine.applied_slot < base else StoreState.USABLE
@@ -232,6 +237,34 @@ class Applier:
         if self.unread is not None:  # Only an iteration reads the log, and an idle group would not get one.
             self._wake()
 
+    # Entries that are applied ahead of the log (`driver/DESIGN.md`)
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the machine has applied an entry that the log does not have durably."""
+        return self.machine.applied_slot >= self.first_unsynced
+
+    def synced_part(self, slot: int) -> int:
+        """Return the end of that part of a decided prefix which does not wait for a late sync."""
+        return slot if slot < self.first_unsynced else int(self.first_unsynced) - 1
+
+    def on_sync_late(self, slot: float) -> None:
+        """Record that the entry of this slot waits for a late sync. This must precede applying it."""
+        self.first_unsynced = min(self.first_unsynced, slot)
+
+    def on_synced(self, first_unsynced: float) -> None:
+        """Record that a late sync has ended, and the lowest slot that waits for the next one."""
+        self.first_unsynced = first_unsynced
+        self._log_advanced.set()
+
+    async def until_synced(self, slot: int) -> None:
+        """Return once the log durably has the applied entries through `slot`, or the replica has lost its state."""
+        while slot >= self.first_unsynced and self.has_state:
+            self._log_advanced.clear()
+            await self._log_advanced.wait()
+
+    # Flushes
+
     def on_flush_begun(self, records: int) -> None:
         """Let the entries after a large delete, or after the end of many leases, continue during their flush."""
         self._is_flush_large = records > LARGE_FLUSH_RECORDS
@@ -317,6 +350,7 @@ class Applier:
 
     def _stop_applying(self, state: StoreState) -> None:
         self._enter(state)
+        self._log_advanced.set()
         self.memory.end_large_delete(self._wake)
         self._wake()  # The next step resigns, and reroutes the reads that wait for this machine.
 

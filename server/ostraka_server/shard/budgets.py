@@ -82,7 +82,7 @@ class MemoryBudget:
     """Limits the memory for changes that have been applied but not yet flushed to the stores."""
 
     def __init__(self, groups: Callable[[], int] = lambda: 0, sizes: Callable[[], Iterable[int]] = lambda: ()) -> None:
-        """`groups` returns the number of groups, and `sizes` the unflushed bytes of each.
+        """`groups` returns the number of groups, and `sizes` the unflushed bytes of each and of the log.
 
         With the defaults, each group has the whole budget to itself.
         """

@@ -39,7 +39,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.machine.restore import CLOSED
 from ostraka_server.paxos import Ready, Replica
 from ostraka_server.paxos.leadership import Leadership
-from ostraka_server.paxos.messages import Fetch, HeartbeatAck, Message, Send
+from ostraka_server.paxos.messages import Accept, Decided, Fetch, HeartbeatAck, Message, Send
 from ostraka_server.shard.agenda import Agenda, Duty
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.budgets import ApplyBudget, MemoryBudget
@@ -108,6 +108,8 @@ class Group:
 
     is_stalled = False
     """Whether the replica has withdrawn because its disk hangs. Its requests then go to the other voters."""
+
+    _diverts_reads = False  # Whether the replica cannot apply new entries until its log is free again.
 
     def __init__(
         self,
@@ -192,7 +194,8 @@ class Group:
         self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._request_index_for_watches)
 
         replica.may_lead = self.has_state
-        replica.lag.applied_through = self._reported_slot
+        replica.applied_through = self._applied_slot
+        replica.lag.applied_through = self._synced_applied_slot
 
         self._postponed = DeadlineQueue[None](clock)  # The reads that wait for a large delete.
         self._slow_reads = Duty("slow reads", lambda: bool(self._local or self._postponed))
@@ -259,7 +262,12 @@ class Group:
     @property
     def follows_closely(self) -> bool:
         """Whether the replica knows a leader and is not behind it, so that it would soon reach a read index."""
-        return self.replica.leader is not None and not self.replica.lag.is_behind
+        return self.replica.leader is not None and not (self.replica.lag.is_behind or self._diverts_reads)
+
+    @property
+    def synced_through(self) -> int:
+        """The last slot of the decided prefix, without the entries that wait for a late sync."""
+        return self.applier.synced_part(self.replica.decided_through)
 
     @property
     def cluster(self) -> int:
@@ -482,6 +490,14 @@ class Group:
 
     def step(self, now: float) -> Ready:
         """Process messages and timers, propose the queued writes, and return the I/O to perform."""
+        self._advance(now)
+        ready = self.replica.ready()
+        self.applier.decided_through = self.replica.decided_through
+        if not self.applier.has_state:
+            ready.before_sync = self._without_useless_fetches(ready.before_sync)
+        return ready
+
+    def _advance(self, now: float) -> None:
         if not self.applier.has_state:
             self.replica.resign(now)
             self._reroute(self._postponed.take())
@@ -504,12 +520,6 @@ class Group:
         if self._slow_reads.is_announced and self._local and not self.applier.is_within_entry:
             self._host.wake()  # The driver advances the scans only of groups that are awake.
         self.agenda.withdraw_finished()
-
-        ready = self.replica.ready()
-        self.applier.decided_through = self.replica.decided_through
-        if not self.applier.has_state:
-            ready.before_sync = self._without_useless_fetches(ready.before_sync)
-        return ready
 
     def _lead(self, now: float) -> None:
         """Do a leader's duties. The proposer comes last, because the others may give it work."""
@@ -560,11 +570,16 @@ class Group:
     def finish(self, ready: Ready) -> None:
         """After `ready` has been synced, apply its remaining decided entries and notify the listeners."""
         self.replica.synced(ready.promise)
+        if self.applier.first_unsynced < inf:
+            self.applier.on_synced(self.replica.first_unwritten_slot())
+        self._finish(ready, ready.decided)
+
+    def _finish(self, ready: Ready, decided: Sequence[Entry]) -> None:
         # Without a new entry, a blocked read can still continue if the writes ahead of it were rerouted.
-        if ready.decided or ready.confirmed or self._waits.blocked.is_announced:
-            self._apply(ready, ready.decided)
-        for number in ready.failed_reads:
-            self._reroute(self.read_index.pending.fail(number))
+        if decided or ready.confirmed or self._waits.blocked.is_announced:
+            self._apply(ready, decided)
+        while ready.failed_reads:
+            self._reroute(self.read_index.pending.fail(ready.failed_reads.pop(0)))
         if self.has_changed:
             if self.replica.leader not in (None, self._notified.leader or self._former_leader):
                 self.stats.leaders += 1
@@ -572,6 +587,52 @@ class Group:
             self._notified = _LeaderState(self.replica.leader, self.replica.serving)
             self._has_new_voters = False
             self._notify()
+
+    # Running ahead of a late log (`driver/DESIGN.md`)
+
+    def step_ahead(self, now: float, *, is_backlog_full: bool) -> Ready:
+        """Like `step`, but return only a preview, because the log is busy. `end_ahead` must precede the next `step`."""
+        if is_backlog_full:
+            self._drop_received_entries()
+
+        # This node's sync no longer forms the batches, so those of the followers must.
+        leadership = self.replica.leadership
+        self.proposer.awaits_batch = leadership is not None and (is_backlog_full or bool(leadership.pending))
+        self._advance(now)
+
+        preview = self.replica.preview()
+        preview.before_sync = self._without_useless_fetches(preview.before_sync)
+        return preview
+
+    def finish_ahead(self, ready: Ready) -> None:
+        """Like `finish`, but before the entries of `ready` have been synced. A quorum has the decided ones."""
+        self.applier.on_sync_late(ready.first_written_slot())
+
+        # The next epoch relies on the copy of a replica that has applied the seal, and no quorum has forced entries.
+        must_wait = self.replica.is_sealed or self.replica.is_frozen
+        self._finish(ready, () if must_wait else ready.decided)
+
+    def divert_reads(self) -> None:
+        """Make a follower pass its reads to the leader until `end_ahead`, because it cannot apply new entries."""
+        if not self.replica.leads:
+            self._diverts_reads = True
+            self._reroute(self.read_index.pending.take_all())
+
+    def end_ahead(self) -> None:
+        """Request a step for the work that has waited for the log, which is free again."""
+        if self.replica.has_output() or self.proposer.awaits_batch or self.applier.lags:
+            self._host.wake()
+        self.proposer.awaits_batch = False
+        self._diverts_reads = False
+
+    def _drop_received_entries(self) -> None:
+        """Drop the messages that would add to the log. The leader sends their entries again, or they are fetched."""
+        kept = [received for received in self._inbox if not isinstance(received[1], Accept | Decided)]
+        dropped = len(self._inbox) - len(kept)
+        if dropped:
+            self._inbox = kept
+            self.replica.ignored[INBOX_FULL] += dropped
+            self.divert_reads()
 
     # Verification after a start
 
@@ -589,12 +650,16 @@ class Group:
         self.agenda.announce_all()
         self._notify()
 
-    def _reported_slot(self) -> int:
-        """Return the applied slot from which consensus derives whether this replica is behind."""
+    def _applied_slot(self) -> int:
+        """Return the applied slot that consensus may rely on and report."""
         applier = self.applier
         if applier.has_state or applier.store_state is StoreState.LOST:
             return applier.machine.applied_slot
         return 0  # An unverified replica is behind even in an idle shard, so that it is offered no leadership.
+
+    def _synced_applied_slot(self) -> int:
+        """Return the slot from which consensus derives whether this replica is behind."""
+        return self.applier.synced_part(self._applied_slot())
 
     # Snapshots
 

@@ -190,6 +190,10 @@ class PendingWrites:
         """Return the writes that are queued, and neither set aside nor waiting for their turn."""
         return self._queued
 
+    def longest_waiting(self) -> Call | None:
+        """Return the first write that is set aside, or else the first that is proposed or queued."""
+        return next(chain(self._deferred, self._in_flight, self._queued), None)
+
     def unapplied(self) -> Iterator[Call]:
         """Yield the writes that were proposed and are not applied yet, including those that have timed out."""
         return (call for proposed in self._proposed.values() for call in proposed.calls)
@@ -306,6 +310,8 @@ class Proposer:
         self.writes = PendingWrites(clock, lambda call: replaced_sizes(call, applier.machine), entry_bytes_max)
         self.is_holding_back = False
         """Whether the last `propose_writes` held back writes of data, because too many changes were unflushed."""
+        self.awaits_batch = False
+        """Whether writes stay queued until a sync ends, here or on a quorum. See `Group.step_ahead`."""
         self.own_change_slot = 0
         """The slot through which a split or a new feature level may change any lease."""
         self._own_slot = 0
@@ -338,7 +344,7 @@ class Proposer:
     def deadline(self) -> float:
         """The time at which `propose_writes` can propose the queued writes."""
         due = self.writes.due
-        if due == inf or not self._replica.has_room or self._applier.lags:
+        if due == inf or not self._replica.has_room or self._applier.lags or self.awaits_batch:
             return inf
         return max(due, self._not_before)
 
@@ -396,7 +402,7 @@ class Proposer:
         self._defer_writes(is_congested=leadership is not None and leadership.is_congested)
         if not self.is_holding_back:
             self._not_before = -inf
-        if leadership is None or now < self._not_before:
+        if leadership is None or now < self._not_before or self.awaits_batch:
             return
 
         while now >= self.writes.due and self._replica.has_room:

@@ -149,4 +149,7 @@ def why_not_ready(group: GroupState) -> str | None:
     missing = replica.lag.reported - replica.decided_through
     if missing > 0:
         return f"it is still fetching {missing} decided entries from another replica"
-    return f"{replica.decided_through - group.machine.applied_slot} decided entries are not applied yet"
+    unapplied = replica.decided_through - group.machine.applied_slot
+    if unapplied > 0:
+        return f"{unapplied} decided entries are not applied yet"
+    return f"{replica.decided_through - replica.lag.applied_through()} decided entries are waiting for its disk"

@@ -199,8 +199,8 @@ def of_disk(node: str, replicas: Replicas) -> Iterator[Finding]:
 
     if disk.speed.is_slow:
         yield Kind.DISK_SLOW.problem(
-            f"The disk of {node} is slow: syncs often take {1000 * disk.speed.tail_s:,.0f} ms, compared with "
-            f"{1000 * disk.speed.majority_s:,.1f} ms on a majority of its peers. Check whether its volume is "
+            f"The disk of {node} is slow: syncs take {1000 * disk.speed.mean_s:,.0f} ms on average, compared with "
+            f"{1000 * disk.speed.peers_s:,.1f} ms or less on two other nodes. Check whether its volume is "
             "throttled, shared or failing.",
             f"the disk of {node} was slow",
         )

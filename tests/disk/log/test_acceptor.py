@@ -46,20 +46,6 @@ def test_one_sync_persists_the_promises_and_entries_of_all_groups() -> None:
     }
 
 
-def test_a_confirmation_syncs_once_and_changes_no_entry() -> None:
-    directory = MemoryDirectory()
-    log = reopen(directory)
-    for slot in (1, 2, 3):
-        accept(log, slot)
-        steps = directory.steps
-        log.confirm()
-        assert (directory.steps, log.sequence, log.pending) == (steps + 2, slot - 1, True)
-        log.flush()
-
-    log.confirm()
-    assert reopen(directory).recovered == {1: RecoveredGroup(LOW, 0, 0, entries(1, 2, 3))}
-
-
 def test_nothing_is_durable_before_the_flush() -> None:
     directory = MemoryDirectory()
     log = reopen(directory)

@@ -43,23 +43,6 @@ def test_log_survives_repeated_power_losses(seed: int, truncating: bool) -> None
 
 
 @pytest.mark.scaled
-@pytest.mark.parametrize("seed", range(20))
-def test_power_may_fail_during_or_after_a_confirmation(seed: int) -> None:
-    random = Random(seed)
-    directory = MemoryDirectory()
-    workload = Workload(random)
-    for _ in range(12):
-        log = reopen(directory)
-        workload.check(contents(log))
-        directory.fail(random.randint(1, 20), PowerLoss())
-        with suppress(PowerLoss):
-            for _ in range(20):
-                log.confirm()
-                workload.flush(log)
-        directory.crash(random)
-
-
-@pytest.mark.scaled
 @pytest.mark.parametrize("seed", range(10))
 def test_state_in_memory_matches_the_files(seed: int) -> None:
     workload, log = Workload(Random(seed)), reopen(MemoryDirectory())

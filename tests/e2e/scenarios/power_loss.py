@@ -142,9 +142,11 @@ def _open(config: Config, accepted: Collection[RecordName]) -> None:
     for group in SHARDS:
         store = Store.open(storage.store(group), Owner(f"{cluster:016x}", config.node, group))
         state = store.state()
+        covered = max(store.installed_slot(), log.base(group))
         store.close()
         applied = 0 if state is None else state.applied_slot
         assert applied >= log.base(group), f"group {group}: no log through {log.base(group)}, no store above {applied}"
+        assert log.last_missing_slot(group, applied) <= covered, f"group {group}: the store is ahead of the log"
         _check_accepted(log, [each for each in accepted if each.group == group])
     log.close()
 

@@ -27,6 +27,7 @@ from tests.simulation.mutants import (
     queueing,
     reserving,
     retrying,
+    running_ahead,
     sealing,
     serving,
     splitting,
@@ -37,7 +38,7 @@ from tests.simulation.mutants import (
 )
 from tests.simulation.mutants.mutant import Mutant, Patches
 from tests.simulation.protocol.scenarios import depose_a_leader_that_keeps_a_learner
-from tests.simulation.stack.scenarios import deletions
+from tests.simulation.stack.scenarios import deletions, late_logs
 from tests.simulation.stack.scenarios.failing_purchases import buy_while_the_sale_opens_and_closes
 from tests.simulation.stack.scenarios.lost_commits import leave_coordinators_in_doubt, lose_responses_to_commits
 from tests.simulation.stack.scenarios.missed_split import crash_after_the_parents_snapshot
@@ -65,6 +66,11 @@ def _sealing(invariants: str, bug: Callable[[], Patches], *faults: Fault, number
 def _around(number: int | None, invariants: str, faults: set[Fault], bug: Callable[[], Patches]) -> Mutant:
     """A bug outside `paxos` that appears only with complete nodes."""
     return Mutant(frozenset(invariants.split()), bug, frozenset(faults), number, "stack")
+
+
+def _ahead(invariants: str, bug: Callable[[], Patches], script: Callable[[int], object]) -> Mutant:
+    """A bug that appears only while a node runs ahead of its log."""
+    return Mutant(frozenset(invariants.split(", ")), bug, frozenset({Fault.SLOW_SYNC}), None, "stack", script)
 
 
 def _locking(number: int | None, invariants: str, faults: set[Fault], bug: Callable[[], Patches]) -> Mutant:
@@ -217,6 +223,30 @@ MUTANTS: dict[str, Mutant] = {
     ),
     "wiped disks accepted": _around(17, "P12", {Fault.WIPED_DISK}, node.wiped_disks_accepted),
     "sessions not stored": _around(19, "A1 P6 P13", {Fault.CRASH, Fault.CRASH_ALL}, retrying.sessions_not_stored),
+    "votes run ahead": _ahead("Ready", running_ahead.votes_run_ahead, late_logs.write_with_a_late_follower),
+    "own vote runs ahead": _ahead("P6, P8", running_ahead.own_vote_runs_ahead, late_logs.write_with_a_late_leader),
+    "store runs ahead": _ahead("Ahead 2", running_ahead.store_runs_ahead, late_logs.write_with_a_late_leader),
+    "seal applied ahead": _ahead("Ahead 3", running_ahead.seal_applied_ahead, late_logs.seal_with_a_late_follower),
+    "seal proposed ahead": _ahead("Ahead 3", running_ahead.seal_proposed_ahead, late_logs.seal_with_a_late_leader),
+    "job overtakes the backlog": _ahead(
+        "Ahead 4", running_ahead.job_overtakes_the_backlog, late_logs.write_with_a_late_leader
+    ),
+    "busy log serves fetches": _ahead(
+        "Ahead 5", running_ahead.busy_log_serves_fetches, late_logs.write_with_a_late_leader
+    ),
+    "backlog is unbounded": _ahead("Ahead 6", running_ahead.backlog_is_unbounded, late_logs.write_with_a_late_follower),
+    "read index follows the log": _ahead(
+        "P10", running_ahead.read_index_follows_the_log, late_logs.write_with_a_late_leader
+    ),
+    "announcements follow the log": _ahead(
+        "Ahead 7", running_ahead.announcements_follow_the_log, late_logs.write_with_a_late_leader
+    ),
+    "leader's notice follows the log": _ahead(
+        "Ahead 7", running_ahead.leaders_notice_follows_the_log, late_logs.write_with_a_late_leader
+    ),
+    "follower's notice runs ahead": _ahead(
+        "Ahead 8", running_ahead.followers_notice_runs_ahead, late_logs.write_with_a_late_follower
+    ),
     "leases end early": _locking(23, "L1 L2", {Fault.CRASH, Fault.PARTITION}, locking.leases_end_early),
     "lease clock not started": replace(_locking(None, "L9", set(), locking.lease_clock_not_started), tier="leases"),
     "one lease delays all": Mutant(frozenset({"L6"}), locking.one_lease_delays_all, tier="leases"),

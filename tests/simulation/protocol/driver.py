@@ -2,7 +2,7 @@
 
 Iterations overlap: the replica is stepped while a sync is in flight, and later iterations queue behind that sync. A
 message from the replica to itself and the end of a sync are ordinary events, so a crash can occur between any two of
-them.
+them. Once a sync is late, the decided entries of the queued iterations are applied without it.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from math import inf
 from random import Random
 from typing import TypeVarTuple
 
+from ostraka_server.driver.driver import LATE_DISK_S
 from ostraka_server.epochs import FIRST_EPOCH, ends_epoch
 from ostraka_server.paxos import Ready, Replica, ServeDecided
 from ostraka_server.paxos.messages import Decided, Send
@@ -33,6 +34,7 @@ from tests.simulation.violation import Violation
 Ts = TypeVarTuple("Ts")
 
 SNAPSHOT_RETRY_S = 0.1
+APPLIED_AHEAD = "entries applied ahead of the log"
 
 
 class Boundary(Enum):
@@ -68,6 +70,7 @@ class Life:
         self._iterations: deque[tuple[int, Ready]] = deque()
         self._needed = disk.end
         self._syncing = False
+        self._late_at = inf
         self._inbox = Inbox(random)
         self._writes: dict[int, bytes] = {}
         self._reads: dict[int, int] = {}
@@ -76,6 +79,7 @@ class Life:
         durable = disk.recover()
         self.state = disk.store
         self._decided = self._marked = durable.decided_through
+        self._queued_through = self._decided
         self._unapplied = deque(disk.entries(max(disk.base, self.state.slot) + 1, self._decided))
         self._confirmed: deque[tuple[int, int]] = deque()
         self._is_replaying = bool(self._unapplied)
@@ -275,8 +279,26 @@ class Life:
             self._finish(self._iterations.popleft()[1])
         if not self.over and self._iterations and not self._syncing:
             self._syncing = True
+            self._late_at = self._world.timeline.now + LATE_DISK_S
             took = self._random.uniform(*self._world.plan.sync_s) + self.sync_delay_s
             self._world.timeline.after(took, partial(self._synced, self._disk.end))
+        elif self._syncing and self._world.timeline.now >= self._late_at:
+            self._run_ahead()
+
+    def _run_ahead(self) -> None:
+        if not (self.over or self.replica.is_sealed):
+            for _, ready in self._iterations:
+                self._queue_decided(ready)
+            self._apply_decided()
+
+    def _queue_decided(self, ready: Ready) -> None:
+        """Pass the decided entries and the confirmed reads of an iteration to the state machine, each of them once."""
+        for entry in ready.decided:
+            if entry.slot > self._queued_through:
+                self._queued_through = entry.slot
+                self._unapplied.append(entry)
+        self._confirmed.extend(ready.confirmed)
+        ready.confirmed.clear()
 
     def _synced(self, end: int) -> None:
         if not self.over:
@@ -298,8 +320,7 @@ class Life:
             return self._end()
         if ready.decided or ready.confirmed:
             self._decided = max([self._decided] + [entry.slot for entry in ready.decided])
-            self._unapplied.extend(ready.decided)
-            self._confirmed.extend(ready.confirmed)
+            self._queue_decided(ready)
             self._apply_decided()
         for serve in ready.serve:
             self._serve(serve)
@@ -339,7 +360,7 @@ class Life:
             read, read_index = self._confirmed.popleft()
             self._note(f"answers read {read} at {read_index}")
             self._world.watch.history.read_served(self._reads.pop(read), read_index, self.state.slot)
-        if self.state.slot >= disk.store.slot + plan.checkpoint_entries:
+        if self.state.slot >= disk.store.slot + plan.checkpoint_entries and self.state.slot <= self._decided:
             disk.store = self.state
             if Fault.SHORT_LOG in plan.lasting:
                 self._trace.count(Fault.SHORT_LOG)
@@ -349,6 +370,7 @@ class Life:
         before, self.state = self.state, self.state.after(entry.slot, entry.payload)
         if self.state.configuration is not before.configuration:
             self._after(self._random.uniform(0, self._apply_s), self._configure)
+        self._trace.count(APPLIED_AHEAD, entry.slot > self._decided)
         self._note(f"applied slot {entry.slot}: {entry.payload!r}")
         self._execution.applied(self.me, entry.slot, self.state.digest)
         if self._writes.pop(entry.slot, None) == entry.payload:

@@ -66,6 +66,8 @@ class DiskReserve:
         Neither a decided delete nor an expiry can be rejected. Its flush adds each key to the history, and each key of
         a lease may change a page of the index. `hosting/delete_space.py` estimates this from a sample of the keys.
         """
+        self.backlog_bytes = 0
+        """The accepted entries that wait in memory for a late sync of the log. They count as written."""
         self.history_bytes = 0
         """The space that the history of all stores takes."""
         self._runner = runner
@@ -170,10 +172,12 @@ class DiskReserve:
         """Check the free space now. If that fails, the previous measurement stays in effect."""
         written = self._unmeasured_bytes
         try:
-            self.free_bytes = await self._runner.run(self._free)
+            measured = await self._runner.run(self._free)
         except OSError as error:
             log.warning("cannot check free disk space", extra=fields(directory=str(self._directory), why=str(error)))
             return
+
+        self.free_bytes = max(0, measured - self.backlog_bytes)
 
         # A copy that has finished during the measurement may not be included in it, so it stays set aside.
         self._unmeasured_bytes -= written

@@ -200,16 +200,6 @@ class AcceptorLog:
             with self._fail_on_error("writing"):
                 self._append_all()
 
-    def confirm(self) -> None:
-        """Record on disk that the last batch's sync has completed. Raises LogFailed.
-
-        Durability does not depend on this. It takes one write and one sync, but no space, so a caller can use it to
-        measure a disk that has nothing to flush.
-        """
-        self._check_not_failed()
-        with self._fail_on_error("writing"):
-            self._confirm_last()
-
     def read(self, group: int, first: int, through: int, max_bytes: int) -> list[Entry]:
         """Return the durable entries in [first, through], stopping at the first gap or damaged entry.
 

@@ -287,7 +287,12 @@ class Flusher:
 
     async def _write(self, pace: Pace) -> None:
         delta = self._delta
-        if delta is None or not self._applier.has_state:
+        if delta is None:
+            return
+
+        # After a crash, the log's entries up to the store's slot count as decided, so they must be durable first.
+        await self._applier.until_synced(delta.state.applied_slot)
+        if not self._applier.has_state:
             return
 
         # `paused_s` is a running total, so subtracting it from both readings leaves out the pauses of this write.

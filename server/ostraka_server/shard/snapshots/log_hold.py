@@ -22,7 +22,7 @@ class LogHold:
     @property
     def needed_from(self) -> int | None:
         """The slot after which the replica will fetch the entries, or None if it holds nothing."""
-        return None if self._slot is None else max(self._slot, self._group.replica.decided_through)
+        return None if self._slot is None else max(self._slot, self._group.synced_through)
 
     def renew(self, slot: int) -> None:
         """Record progress towards the state at `slot`, which is 0 while the snapshot is being created."""
@@ -40,10 +40,10 @@ class LogHold:
 
     def follow_catch_up(self) -> None:
         """Advance or end the hold of a replica that needs no snapshot any more. Call this periodically."""
-        decided_through = self._group.replica.decided_through
+        synced_through = self._group.synced_through
         if self._slot is None or self._group.leads or self._group.follows_closely:
             self.release()
-        elif decided_through > self._slot:
-            self.renew(decided_through)
+        elif synced_through > self._slot:
+            self.renew(synced_through)
         else:
             self.expire(PROGRESS_S)

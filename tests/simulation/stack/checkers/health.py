@@ -19,7 +19,7 @@ from itertools import combinations, permutations
 from math import inf
 from typing import TYPE_CHECKING
 
-from ostraka_server.hosting.disk_speed import CHECK_INTERVAL_S
+from ostraka_server.hosting.disk_monitor import CHECK_INTERVAL_S
 from ostraka_server.membership.directory import NodeId
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions

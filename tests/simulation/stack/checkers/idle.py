@@ -95,6 +95,7 @@ Every other number or collection must be empty, so a new field is checked automa
 """
 
 COUNTED: Mapping[str, Set[str]] = {
+    "driver.driver.Driver": {"backlog_bytes"},
     # requests and responses on nodes
     "api.grpc.interceptor.Interceptor": {"running"},
     "api.v1.exchange_service._ExchangeStream": {

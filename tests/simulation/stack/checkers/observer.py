@@ -24,6 +24,7 @@ from tests.simulation.execution import Execution
 from tests.simulation.protocol.claims import check_sent
 from tests.simulation.stack.checkers.announcements import check_announced, watch_deadlines
 from tests.simulation.stack.checkers.membership import Membership
+from tests.simulation.stack.checkers.running_ahead import RunningAhead
 from tests.simulation.stack.checkers.unflushed_sizes import check_unflushed_sizes
 from tests.simulation.trace import Trace
 from tests.simulation.violation import Violation
@@ -100,6 +101,7 @@ class Watch:
                 founders.update(replicas.groups[number].replica.configuration.voters)
 
         replicas.driver.for_each_group(partial(self._begins, node, replicas))
+        RunningAhead(node, replicas, partial(self._appended, node), self._trace)
         driver: Any = replicas.driver
         watch_deadlines(node, driver._schedule)
         driver._post_to = partial(self._posted, driver._post_to)
@@ -178,11 +180,17 @@ class Watch:
         self._writing.pop(node, None)
         self._unsynced.pop(node, None)
 
+    def _appended(self, node: str, group: Group) -> list[Entry]:
+        """Return the entries of a group that the node has appended to its log, but not synced."""
+        writing = (written for written in self._writing.get(node, ()) if written.group is group)
+        return [entry for written in writing for entry in (*written.entries, *written.learned)]
+
     # Observing a process
 
     def _follow(self, node: str, group: Group) -> None:
         followed: Any = group
         followed.step = partial(self._stepped, group.step, node, group)
+        followed.step_ahead = partial(self._stepped_ahead, group.step_ahead, node, group)
         followed.applier._apply = partial(self._applied, followed.applier._apply, group)
         followed.install = partial(self._installed, group.install, node, group)
 
@@ -200,6 +208,14 @@ class Watch:
             self._writing[node].append(Written(group, ready.promise, entries, learned))
         self.groups[group.id].execution.considers_decided(group.replica.id, group.replica.decided_through)
         return ready
+
+    def _stepped_ahead(self, step: Callable[..., Ready], node: str, group: Group, now: float, **options: bool) -> Ready:
+        preview = step(now, **options)
+        check_announced(node, group)
+        check_unflushed_sizes(node, group)
+        self.membership.observe(group)
+        self.groups[group.id].execution.considers_decided(group.replica.id, group.replica.decided_through)
+        return preview
 
     def _posted(self, post: Callable[..., None], group: Group, to: ReplicaId, message: ReplicaMessage) -> None:
         agreement, replica = self.groups[group.id].agreement, group.replica.id

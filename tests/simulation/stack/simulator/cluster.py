@@ -48,6 +48,8 @@ FIRST_CLIENT = 100
 CLIENT_PORT, REPLICA_PORT, HTTP_PORT, ETCD_PORT, ETCD_HTTP_PORT = range(1, 6)
 POLL_S = 0.01
 FORMED_WITHIN_S = 20.0
+LATE_SHARES = 0.0, 0.02, 0.1, 0.3
+"""The shares of late syncs among which each host of a tier chooses."""
 
 ROUGH = Conditions(loss=0.02, duplicate=0.02, straggle=0.02, straggle_s=0.3)
 """Network conditions that cause retransmissions, but no elections."""
@@ -197,10 +199,12 @@ class Cluster:
         *,
         older_releases: bool = False,
         older_level: int = Level.FIRST,
+        late_syncs: bool = False,
     ) -> None:
         """Start a founder for each config in `of`.
 
-        With `older_releases`, they initially support only `older_level`.
+        With `older_releases`, they initially support only `older_level`. With `late_syncs`, each host has one of
+        `LATE_SHARES`.
         """
         seed = shifted(seed)
         self.trace = trace
@@ -223,6 +227,7 @@ class Cluster:
         self._zones = list(dict.fromkeys(config.zone for config in founders))
         self._timeline = timeline
         self._seed = seed
+        self._has_late_syncs = late_syncs
         self._observer = self._process("observer")
         self.nodes = [self._host(number, config) for number, config in enumerate(founders, 1)]
         """The hosts that are in use. They include pending nodes, and removed nodes that are not retired yet."""
@@ -470,7 +475,10 @@ class Cluster:
             client.process.kill()
 
     def _host(self, number: int, config: Config) -> Host:
-        return Host(number, config, self.wires, self._timeline, self.trace, self._seed, self.watch)
+        host = Host(number, config, self.wires, self._timeline, self.trace, self._seed, self.watch)
+        if self._has_late_syncs:
+            host.disk.late_share = Random(f"{self._seed} late syncs {number}").choice(LATE_SHARES)
+        return host
 
     def _process(self, name: str) -> Process:
         random = Random(f"{self._seed} {name}")

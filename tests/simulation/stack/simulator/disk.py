@@ -40,6 +40,9 @@ Images = dict[int, bytes]
 
 SYNCS_KEPT = 1000
 
+LATE_S = 0.005, 0.04
+"""The range of the additional time of a late sync. It is enough for the replicas to run ahead of the log."""
+
 
 class Stalls(NamedTuple):
     """A volume that completes no write for `length_s` in every `period_s`, from `first_at` on."""
@@ -69,6 +72,8 @@ class Disk:
         self.slowness: dict[str, float] = {}
         self.sync_s = 0.0
         """The time that is added to each operation on the log, as on a throttled volume."""
+        self.late_share = 0.0
+        """The share of the operations on the log that take `LATE_S` longer, as on a cloud volume. It is no fault."""
         self.stalls: Stalls | None = None
         """The periodic stalls of the operations on the log, as with a noisy neighbor."""
         self.syncs = deque[tuple[float, float]](maxlen=SYNCS_KEPT)

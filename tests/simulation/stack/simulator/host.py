@@ -407,6 +407,7 @@ class Life:
         self._host.watch.begins(self._host.label, replicas)
         if self.older_release:
             older_release.forbid_higher_levels(self._host.name, replicas.groups, self._host.older_level)
+            older_release.wait_for_own_syncs(replicas.driver)
         replicas.driver.for_each_group(self._report_leadership)
         self._host.on_serve()
 

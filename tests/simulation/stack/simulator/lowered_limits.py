@@ -51,6 +51,7 @@ LOWERED: Mapping[str, tuple[int, int]] = {
     "ostraka_server.shard.proposals.SMALL_RENEWAL_MAX": (0, 1),
     "ostraka_server.shard.proposals.BULK_LEASES_MAX": (1, 3),
     "ostraka_server.machine.lease.lessor.ENDED_BEFORE_COMMANDS_MAX": (0, 1),
+    "ostraka_server.driver.driver.LOG_BACKLOG_BYTES_MAX": (50, 1000),
     "ostraka_server.gateway.pacing.WINDOW_BYTES_MIN": (2000, 8000),
 }
 """The range of each lowered value. Other limits are left out because they depend on each other or on the config."""

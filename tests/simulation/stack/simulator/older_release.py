@@ -1,15 +1,20 @@
 """Makes a node behave like an older release, which rejects entries and stores above its feature level.
 
 The first release announces no levels, and ignores those of its peers. It neither sends nor reads the hints about disks,
-distances and copies. Any other release differs from today's code only in its level.
+distances and copies. Any other release differs from today's code only in its level, and in that it
+never runs ahead of its log.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
+from math import inf
 from typing import Any
 
+from ostraka.clock import next_turn
+from ostraka_server.driver.driver import SLOW_DISK_S, Driver
 from ostraka_server.levels import Level
 from ostraka_server.node.node import Node
 from ostraka_server.peers.admission.member_levels import SupportedLevel
@@ -59,6 +64,25 @@ def forbid_higher_levels(node: str, groups: Mapping[int, Group], supported: int)
             raise _reached(node, group, group.machine.level, supported)
         followed: Any = group
         followed.applier._apply = partial(_applied, followed.applier._apply, node, group, supported)
+
+
+def wait_for_own_syncs(driver: Driver) -> None:
+    """Make a driver treat a late sync like any other until it falls silent, as the releases before 0.9 do."""
+    older: Any = driver
+    schedule = driver._schedule
+
+    async def wait(working: asyncio.Future[Any], syncing: object) -> None:
+        silent_from = driver.disk_busy_since + SLOW_DISK_S
+        while not working.done():
+            now = driver._clock.now()
+            if schedule.has_work and now < silent_from:
+                driver._step_consensus(now)
+            if driver._step_scans():
+                await next_turn()
+            else:
+                await schedule.sleep(schedule.next_consensus_deadline if now < silent_from else inf)
+
+    older._wait_for_late_disk = wait
 
 
 def remove_copy_hints(sender: int, notices: Any) -> None:

@@ -16,14 +16,14 @@ from ostraka_server.disk.store import DiskFull, Image, MemoryFactory
 from ostraka_server.disk.store.snapshot import MemoryImage
 from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
 from tests.disk.log.memory import MemoryDirectory
-from tests.simulation.stack.simulator.disk import Disk
+from tests.simulation.stack.simulator.disk import LATE_S, Disk
 from tests.simulation.stack.simulator.process import Process, resolve
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 
 T = TypeVar("T")
 
-TIMED_WORK = "Driver._flush_log", "Driver._probe_log"
+TIMED_WORK = "Driver._flush_log"
 TIMED_FROM_S = 0.01
 """This work returns its own duration, but runs in an instant. The runner supplies a duration from this length on."""
 
@@ -223,6 +223,8 @@ class ProcessRunner:
         duration = storage.random.expovariate(1 / WORK_S) * storage.disk.slowness.get(self._name, 1.0)
         if self._name == "log":
             duration += storage.disk.sync_s
+            if storage.disk.late_share and storage.random.random() < storage.disk.late_share:
+                duration += storage.random.uniform(*LATE_S)
         begin = max(storage.timeline.now, self._busy_until, storage.disk.hung_until.get(self._name, 0.0))
         if self._name == "log" and storage.disk.stalls is not None:
             begin += storage.disk.stalls.delay_s(begin)
@@ -274,7 +276,7 @@ class ProcessRunner:
         self._busy_until = max(self._busy_until, end)
 
         has_succeeded = notify.func is resolve
-        if has_succeeded and work_name in TIMED_WORK and end - began >= TIMED_FROM_S:
+        if has_succeeded and work_name == TIMED_WORK and end - began >= TIMED_FROM_S:
             notify = partial(resolve, done, end - began)
         storage.timeline.at(end, partial(storage.process.happen, self._name, notify))
 

@@ -4,7 +4,7 @@ A run consists of *episodes*. In each, other disks are bad, and an event changes
 balancer has its real back-offs, so the runs are long and their load is light. The `leaders` tier has the usual loads.
 
 Disk 1. A shard with a running majority completes each write in time, and a replacement of a node finishes.
-Disk 2. If its healthy voters are a majority, the shard soon runs at their speed.
+Disk 2. If its healthy voters are a majority, the shard soon runs at their speed, and leaves a disk that is always slow.
 Disk 3. `health` names each disk that has recently taken more than 0.5 s for a sync, and never suggests a recovery.
 """
 
@@ -209,7 +209,8 @@ class Episode:
             cluster.trace.count("episode: a shard has a healthy majority")
             delay_s = self._delays_s[shard.group]
             leader = cluster.leader_of(shard.group)
-            if delay_s > DELAY_MAX_S or leader in self._bad:
+            is_always_slow = leader is not None and leader.disk.sync_s > 0
+            if delay_s > DELAY_MAX_S or is_always_slow:
                 led = f"{leader and leader.name} leads shard {shard.shard}"
                 raise Violation("Disk 2", f"at {cluster.now:.3f}: {led}, and writes have waited for {delay_s:.1f} s")
 

@@ -4,7 +4,7 @@ The checks of the other tiers apply throughout. These follow once the cluster is
 
 Rank 1. No shard keeps a leader that needs far longer to reach a quorum than another voter.
 Rank 2. The leaders then stop moving.
-Rank 3. A node whose disk becomes slow loses its leaderships in time, and receives none while the disk is slow.
+Rank 3. Under writes, a node whose disk becomes slow loses its leaderships in time, and then receives none.
 Rank 4. No disk counts as slow for long after it has recovered.
 """
 
@@ -133,7 +133,7 @@ class LeadersRun(Run):
 
     async def _must_recover(self) -> None:
         disks = [host.up.replicas.disk.speed for host in self._cluster.nodes]
-        await self._expect("Rank 4", "no disk is slow", lambda: not any(each.is_suspected for each in disks))
+        await self._expect("Rank 4", "no disk is slow", lambda: not any(each.is_slow for each in disks))
 
     async def _must_settle(self) -> None:
         cluster = self._cluster
@@ -149,11 +149,12 @@ class LeadersRun(Run):
         cluster = self._cluster
         slow.disk.sync_s = self.plan.random("last slow disk").choice(SYNCS_S)
         began = cluster.now
-        await cluster.client(timeout=YIELDED_WITHIN_S).put(b"\x01", "a write to the first shard")
-        await cluster.sleep(began + YIELDED_WITHIN_S - cluster.now)
+        client = cluster.client(timeout=YIELDED_WITHIN_S)
         while cluster.now < began + YIELDED_WITHIN_S + STEADY_S:
-            if any(map(slow.leads_group, cluster.group_numbers)):
+            is_late = cluster.now >= began + YIELDED_WITHIN_S
+            if is_late and any(map(slow.leads_group, cluster.group_numbers)):
                 raise Violation("Rank 3", f"at {cluster.now:.3f}: {slow.name} leads with a slow disk")
+            await client.put(b"\x01", "a write to the first shard")
             await cluster.sleep(0.1)
         slow.disk.sync_s = 0.0
 

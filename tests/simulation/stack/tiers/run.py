@@ -135,6 +135,7 @@ class Run:
             founders,
             older_releases=Fault.OLDER_RELEASE in plan.faults,
             older_level=plan.older_level,
+            late_syncs=True,
         )
         cluster.sites.usual = plan.distance
         cluster.has_old_sdks = plan.has_old_sdks

@@ -1,0 +1,156 @@
+"""Bugs in running ahead of a late log: at least one for each rule in `driver/DESIGN.md`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+from unittest.mock import patch
+
+from ostraka_server.driver.driver import Driver
+from ostraka_server.hosting import replicas
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.paxos import Ready, Replica
+from ostraka_server.paxos.messages import Accept, Accepted, Heartbeat, Send
+from ostraka_server.shard.applier import Applier
+from ostraka_server.shard.group import Group
+from ostraka_server.wire.membership_pb2 import Notice
+from tests.simulation.mutants.mutant import Patches
+
+
+def _previews(change: Callable[[Replica, Ready], None]) -> Patches:
+    original = Replica.preview
+
+    def preview(self: Replica) -> Ready:
+        ready = original(self)
+        change(self, ready)
+        return ready
+
+    return [patch.object(Replica, "preview", preview)]
+
+
+def votes_run_ahead() -> Patches:
+    """A replica that runs ahead sends its votes."""
+
+    def add_votes(replica: Replica, preview: Ready) -> None:
+        votes = (send for send in replica._ready.after_sync if isinstance(send.message, Accepted))
+        preview.before_sync += [send for send in votes if send.to != replica.id]
+
+    return _previews(add_votes)
+
+
+def own_vote_runs_ahead() -> Patches:
+    """A leader that runs ahead counts its own vote."""
+
+    def add_vote(replica: Replica, preview: Ready) -> None:
+        if replica.leads and preview.entries:
+            vote = Accepted(replica.ballot, tuple(entry.slot for entry in preview.entries))
+            preview.before_sync.append(Send(replica.id, vote))
+
+    return _previews(add_vote)
+
+
+def store_runs_ahead() -> Patches:
+    """A flush does not wait for the log."""
+
+    async def until_synced(self: Applier, slot: int) -> None:
+        """Return immediately."""
+
+    return [patch.object(Applier, "until_synced", until_synced)]
+
+
+def seal_applied_ahead() -> Patches:
+    """A replica applies a seal that its log lacks."""
+
+    def finish_ahead(self: Group, ready: Ready) -> None:
+        self.applier.on_sync_late(ready.first_written_slot())
+        self._finish(ready, ready.decided)
+
+    return [patch.object(Group, "finish_ahead", finish_ahead)]
+
+
+def seal_proposed_ahead() -> Patches:
+    """A leader proposes a seal although its log lacks the entries before it."""
+    return [patch.object(Applier, "is_ahead", False)]
+
+
+def job_overtakes_the_backlog() -> Patches:
+    """A job on the log runs as soon as the sync in progress has ended."""
+
+    async def use_log(self: Driver, work: Callable[[], Any]) -> Any:
+        return await self._log_runner.run(work)
+
+    return [patch.object(Driver, "use_log", use_log)]
+
+
+def busy_log_serves_fetches() -> Patches:
+    """Fetches are served while the log is being written."""
+    original = Driver._iterate_ahead
+
+    def iterate_ahead(self: Driver, now: float) -> Sequence[Group]:
+        groups = original(self, now)
+        for group in groups:
+            for fetch in group.replica._ready.serve:
+                self._serve_fetch(group, fetch)
+        return groups
+
+    return [patch.object(Driver, "_iterate_ahead", iterate_ahead)]
+
+
+def backlog_is_unbounded() -> Patches:
+    """A follower keeps accepting entries at the bound."""
+    return [patch.object(Driver, "is_backlog_full", False)]
+
+
+def read_index_follows_the_log() -> Patches:
+    """A leader gives its followers the last slot of its durable log as their read index."""
+    original = Replica._lead
+
+    def lead(self: Replica, *arguments: Any) -> None:
+        original(self, *arguments)
+        leadership: Any = self.leadership
+        read_index_for = leadership.read_index_for
+        leadership.read_index_for = lambda *request: read_index_for(*request) and self.lag.applied_through()
+
+    return [patch.object(Replica, "_lead", lead)]
+
+
+def announcements_follow_the_log() -> Patches:
+    """Accepts and heartbeats report only the decisions that the leader's log has."""
+
+    def lower(replica: Replica, preview: Ready) -> None:
+        for index, send in enumerate(preview.before_sync):
+            if isinstance(send.message, Accept | Heartbeat):
+                message = replace(send.message, decided_through=replica.lag.applied_through())
+                preview.before_sync[index] = Send(send.to, message)
+
+    return _previews(lower)
+
+
+def _notices(change: Callable[[Group, Notice], None]) -> Patches:
+    original = replicas.notice_of
+
+    def notice_of(hosted: HostedGroup, *arguments: Any) -> Notice:
+        notice = original(hosted, *arguments)
+        change(hosted.group, notice)
+        return notice
+
+    return [patch.object(replicas, "notice_of", notice_of)]
+
+
+def leaders_notice_follows_the_log() -> Patches:
+    """A serving leader's notice leaves out the decisions that its log lacks."""
+
+    def lower(group: Group, notice: Notice) -> None:
+        notice.decided_through = group.synced_through
+
+    return _notices(lower)
+
+
+def followers_notice_runs_ahead() -> Patches:
+    """A follower's notice reports a copy of the entries that it has only in memory."""
+
+    def raise_slot(group: Group, notice: Notice) -> None:
+        notice.applied_slot = group.replica.applied_through()
+
+    return _notices(raise_slot)

@@ -1,0 +1,106 @@
+"""Scripted runs in which one node is ahead of its log. Each raises Violation if a checker objects."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from math import inf
+from unittest.mock import patch
+
+from ostraka_server.config import Store
+from ostraka_server.driver import driver
+from ostraka_server.hosting import disk_speed
+from tests.simulation.stack.helpers.membership import ready, replace_node
+from tests.simulation.stack.simulator.cluster import Cluster, Scenario, run
+from tests.simulation.violation import Violation
+
+SYNC_S = 0.2
+
+
+@asynccontextmanager
+async def steady_writes(cluster: Cluster, interval_s: float = 0.05) -> AsyncIterator[list[float]]:
+    """Keep writing a key of the first shard, and yield the durations of the writes so far."""
+    client = cluster.client(timeout=60)
+    await client.put("a", "the first write also registers a session")
+    durations_s: list[float] = []
+    is_writing = True
+
+    async def write() -> None:
+        while is_writing:
+            began = cluster.now
+            await client.put("a", f"{len(durations_s):100}")
+            durations_s.append(cluster.now - began)
+            await cluster.sleep(interval_s)
+
+    writing = asyncio.ensure_future(write())
+    yield durations_s
+    is_writing = False
+    await writing
+
+
+def write_with_a_late_leader(seed: int) -> None:
+    """Write and read at followers while the leader is ahead, let a follower fetch, and split the shard."""
+
+    async def scenario(cluster: Cluster) -> None:
+        client = await ready(cluster)
+        leader, (one, other) = cluster.must_lead, cluster.followers
+        reader = cluster.client_through(one)
+        leader.disk.sync_s = SYNC_S
+        async with steady_writes(cluster):
+            for number in range(10):
+                written = await client.put("b", str(number))
+                found = await reader.get("b")
+                if found is None or found.mod_revision < written.revision:
+                    raise Violation("P10", f"a follower returns {found} after write {number}")
+
+            other.kill()
+            await cluster.sleep(4 * SYNC_S)
+            other.start()
+            await cluster.sleep(10 * SYNC_S)
+            await client.split("m")
+        leader.disk.restore_speed()
+
+    _run(scenario, seed)
+
+
+def write_with_a_late_follower(seed: int) -> None:
+    """Write while a follower is ahead, and then until its backlog is full."""
+
+    async def scenario(cluster: Cluster) -> None:
+        follower = cluster.followers[0]
+        follower.disk.sync_s = 3 * SYNC_S
+        async with steady_writes(cluster):
+            await cluster.sleep(10 * SYNC_S)
+            with patch.object(driver, "LOG_BACKLOG_BYTES_MAX", 1000):
+                await cluster.sleep(10 * SYNC_S)
+        follower.disk.restore_speed()
+
+    _run(scenario, seed)
+
+
+def seal_with_a_late_leader(seed: int) -> None:
+    """Replace a follower under load, while the leader is ahead."""
+    _run(partial(_replace_a_follower, is_leader_late=True), seed)
+
+
+def seal_with_a_late_follower(seed: int) -> None:
+    """Replace a follower under load, while the other one is ahead."""
+    _run(partial(_replace_a_follower, is_leader_late=False), seed)
+
+
+async def _replace_a_follower(cluster: Cluster, *, is_leader_late: bool) -> None:
+    client = await ready(cluster)
+    staying, old = cluster.followers
+    late = cluster.must_lead if is_leader_late else staying
+    late.disk.sync_s = SYNC_S
+    async with steady_writes(cluster):
+        await replace_node(cluster, client, old, cluster.join())
+    late.disk.restore_speed()
+
+
+def _run(scenario: Scenario, seed: int) -> None:
+    """Run a scenario with frequent flushes, and keep the leader on its slow disk."""
+    with patch.object(disk_speed, "SLOW_TOTAL_S", inf):
+        run(scenario, seed=seed, store=Store(flush_interval_ms=100))
