@@ -29,12 +29,14 @@ def connect(endpoint: str) -> grpc.aio.Channel:
     return grpc.aio.insecure_channel(endpoint, [("grpc.use_local_subchannel_pool", 1)])
 
 
-async def succeeds(cluster: Cluster, channel: grpc.aio.Channel, operation: str) -> bool:
-    """Send a `put` or a linearizable `get`, and return whether it succeeded within a second."""
+async def succeeds(
+    cluster: Cluster, channel: grpc.aio.Channel, operation: str, timeout_s: float = _REQUEST_S_MAX
+) -> bool:
+    """Send a `put` or a linearizable `get`, and return whether it succeeded within the timeout."""
     method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
     method = channel.unary_unary(_METHODS[cluster.system.name][operation])
     try:
-        await method(_REQUEST, timeout=_REQUEST_S_MAX)
+        await method(_REQUEST, timeout=timeout_s)
     except grpc.aio.AioRpcError:
         return False
     return True

@@ -24,6 +24,8 @@ from bench.locks import REDIS
 from bench.sites import deployments, value_clients
 from bench.sites import values as site_values
 from bench.sites.network import Link
+from bench.slow_disks import FAILED as FAILED_REQUESTS
+from bench.slow_disks import LONGEST
 from bench.transactions import ONE_SHARD, TWO_SHARDS
 from bench.transfers import FAILED, RUNS
 from bench.unary import ETCD_API, NATIVE
@@ -123,6 +125,19 @@ def _unary(result: Result) -> str:
 def _failover(result: Result) -> str:
     pauses = _by_load("Pause (s)", result.loads, {side: _figure(side, PAUSE) for side in (OSTRAKA, ETCD)})
     return f"{pauses}\n\n{result.setup['rounds']} rounds."
+
+
+def _slow_disks(result: Result) -> str:
+    def worst(figure: str) -> Cell:
+        return lambda rounds: " / ".join(number(max(rounds[side][figure])) for side in (OSTRAKA, ETCD))
+
+    columns = {
+        "Longest put (ms)": worst(LONGEST["put"]),
+        "Longest get (ms)": worst(LONGEST["get"]),
+        "Failed requests": worst(FAILED_REQUESTS),
+    }
+    waits = _by_load("The leader's disk; Ostraka / etcd", result.loads, columns)
+    return f"{waits}\n\nThe worst of {result.setup['rounds']} rounds of {result.setup['seconds']:g} s."
 
 
 def _data_size(result: Result) -> str:
@@ -420,6 +435,7 @@ _TABLES = {
     "python-clients": _python_clients,
     "unary": _unary,
     "failover": _failover,
+    "slow-disks": _slow_disks,
     "data-size": _data_size,
     "transactions": _transactions,
     "transfers": _transfers,

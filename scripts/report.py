@@ -56,6 +56,7 @@ PARTS = (
     Part("python-clients", "bench.python_clients --json", "Compares the SDK with etcd's Python clients."),
     Part("unary", "bench.unary", "Compares one RPC per request with etcd."),
     Part("failover", "bench.failover", "Compares the pause after a leader fails with etcd's."),
+    Part("slow-disks", "bench.slow_disks", "Compares the longest waits with etcd's while the leader's disk stalls."),
     Part("data-size", "bench.data_size", "Compares the put rate, memory and restart time with etcd's as data grows."),
     Part("transactions", "bench.transactions", "Compares cross-shard with single-shard transactions."),
     Part("transfers", "bench.transfers", "Compares transaction functions under contention with etcd."),
