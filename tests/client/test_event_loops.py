@@ -1,7 +1,6 @@
 """One asyncio client on successive event loops, and on several at the same time, against gRPC servers."""
 
 import asyncio
-import gc
 import logging
 import threading
 import weakref
@@ -19,6 +18,7 @@ from ostraka.transport.credentials import TokenSource
 from tests.client.internals import core_of, discovery_of
 from tests.client.loops import running_loop
 from tests.client.sync.threads import needs_fork, printed
+from tests.garbage import collect_garbage
 from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
 
 
@@ -56,20 +56,6 @@ def run_on_a_new_thread(coroutine):
     """Run a coroutine as Django does for an async view."""
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(asyncio.run, coroutine).result()
-
-
-def collect_garbage():
-    """Run a full collection. `gc.collect` does nothing while the servers' thread is in the middle of one."""
-    thread, has_run = threading.get_ident(), []
-
-    def record(phase, info):
-        if threading.get_ident() == thread and info["generation"] == 2:
-            has_run.append(phase)
-
-    gc.callbacks.append(record)
-    while not has_run:
-        gc.collect()
-    gc.callbacks.remove(record)
 
 
 async def awaited(awaitable):

@@ -14,6 +14,7 @@ import pytest
 
 from ostraka import Client, LockError, aio, errors
 from tests.client.internals import core_of, link_of, wait_until_thread_ends
+from tests.garbage import collect_garbage
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.locks import WAIT_SECONDS_MAX
 
@@ -33,7 +34,7 @@ def client(cluster):
 
 
 def assert_renewed(cluster):
-    gc.collect()
+    collect_garbage()
     before = cluster.locks.renewals
     cluster.locks.until(lambda: cluster.locks.renewals > before + 2)
     assert not cluster.closed
@@ -55,11 +56,11 @@ def assert_renewed(cluster):
 )
 def test_an_object_keeps_its_client_open_until_it_is_collected(cluster, make, use):
     made = make(Client("a1:1", _transport=cluster))
-    gc.collect()
+    collect_garbage()
     use(made)
     link = link_of(made)
     del made
-    gc.collect()
+    collect_garbage()
     wait_until_thread_ends(link)
     assert cluster.closed
 
@@ -78,7 +79,7 @@ def test_an_explicit_acquisition_stays_held_without_any_reference(cluster, take)
     link, inner = client._portal.run.__self__, client._inner
     take(client)
     del client
-    gc.collect()
+    collect_garbage()
     try:
         link.run(inner.get("key"))  # This would raise ClientClosed.
         assert [held.in_use() for held in inner._core.leasing.keeper.held] == [True]
@@ -163,7 +164,7 @@ def test_an_exception_at_any_point_of_a_block_leaves_nothing_renewed(client, clu
         assert not any(held.in_use() for held in keeper.held), f"step {step} has left something that is renewed"
         step += 1
     assert step > 50
-    gc.collect()
+    collect_garbage()
 
 
 @pytest.mark.deep
@@ -189,7 +190,7 @@ def test_an_exception_at_any_point_of_acquire_or_release_leaves_nothing_held(cli
         assert not lock
         step += 1
     assert step > 50
-    gc.collect()
+    collect_garbage()
 
 
 # -- blocks that move between threads

@@ -18,6 +18,7 @@ from ostraka.transport.connection import HALF_MIN
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Reply
 from ostraka.values import KeyValue, PutResult
+from tests.garbage import collect_garbage
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.transport.cluster import FakeCluster, FakeNode, client_of
 from tests.rigs.transport.replies import Behaviour, failing, silent
@@ -315,7 +316,7 @@ async def test_calls_leave_no_reference_cycles(clock: VirtualClock) -> None:
     async with client_of(cluster, clock) as client:
         await client.put("k", "v")
         await turns()
-        gc.collect()
+        collect_garbage()
         gc.disable()
         try:
             for behaviour in (None, failing(Status.INVALID_ARGUMENT, pb.TOO_LARGE), None):

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import gc
 import weakref
 
 from ostraka._calls.discovery import REFRESH_INTERVAL_S
 from ostraka.aio import Client
 from ostraka.v1.cluster_pb2 import Member, Shard
+from tests.garbage import collect_garbage
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.transport.cluster import FakeCluster, FakeNode, client_of
 
@@ -152,6 +152,6 @@ async def test_the_periodic_refresh_ends_with_the_client(clock: VirtualClock) ->
     await closed.close()
     discovery, before = weakref.ref(dropped._core.caller._discovery), cluster.refreshes
     del dropped
-    gc.collect()
+    collect_garbage()
     await clock.sleep(3 * REFRESH_INTERVAL_S)
     assert (discovery(), cluster.refreshes) == (None, before)

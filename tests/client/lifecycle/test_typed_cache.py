@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import queue
 import threading
 import weakref
@@ -13,6 +12,7 @@ from ostraka import errors
 from tests.client.lifecycle.stage import TIMEOUT_S, AsyncioStage, FaultyCluster, ThreadsStage, in_child
 from tests.client.sync.threads import needs_fork
 from tests.client.watches.watching import HANG_S
+from tests.garbage import collect_garbage
 
 
 def cache_of(stage, decode=int, **values: str):
@@ -127,6 +127,6 @@ def test_a_replaced_value_and_a_dropped_cache_are_freed():
         assert first() is None
 
         del cache
-        gc.collect()
+        collect_garbage()
         stage.pass_time(TIMEOUT_S)
         assert stage.cluster.waiting_requests == 0

@@ -24,6 +24,7 @@ from ostraka.transport.http2 import Http2
 from ostraka.txn import Put, mod_revision
 from ostraka.v1.exchange_pb2 import Command
 from tests.client.internals import background_loop, core_of, discovery_of, transport_of
+from tests.garbage import collect_garbage
 from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
 from tests.rigs.transport.locks import Locks
 
@@ -73,6 +74,12 @@ def warm_up(client):
     """Make puts until one needs no event loop, and no refresh will recall its connection."""
     router, thread = core_of(client).caller.router, loop_thread.LoopThread
     client.put("warm", "")
+
+    # The loop may not have withdrawn an interrupted call yet. If it does so during a later call, it stops lending.
+    has_caught_up = threading.Event()
+    background_loop().call_soon_threadsafe(has_caught_up.set)
+    assert has_caught_up.wait(WAIT_S)
+
     for _ in range(10_000):
         # This is read first, because a refresh that ends after the put may have recalled the connection.
         is_settled = router.is_up_to_date and discovery_of(client)._refresh.done()
@@ -462,7 +469,7 @@ def test_an_exception_at_any_step_leaves_the_client_usable(client, cluster, node
         client.put("key", "last")
     assert len(cluster.sessions) <= 2
     assert open_sockets(client) == 1
-    gc.collect()  # Otherwise a later test would get the warnings of the interrupted calls.
+    collect_garbage()  # Otherwise a later test would get the warnings of the interrupted calls.
 
 
 @pytest.mark.scaled

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import pickle
 import signal
 import threading
@@ -18,6 +17,7 @@ from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Reply
 from tests.client.sync.threads import SETTING, loop_threads, needs_fork, printed, started
+from tests.garbage import collect_garbage
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.replies import failing
 
@@ -212,7 +212,7 @@ def test_a_client_that_is_garbage_collected_is_closed() -> None:
     client.put("k", "v")
     (thread,) = loop_threads()
     del client
-    gc.collect()
+    collect_garbage()
     thread.join(WAIT_SECONDS_MAX)
     assert not thread.is_alive() and cluster.closed
 

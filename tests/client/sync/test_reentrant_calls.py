@@ -20,6 +20,7 @@ from ostraka._blocking.logs import LOGGERS
 from tests.client.internals import background_loop, background_thread, core_of, link_of
 from tests.client.sync.threads import cluster as cluster
 from tests.client.sync.threads import loop_threads, printed, started
+from tests.garbage import collect_garbage
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.grpc_servers import WAIT_S
 
@@ -347,6 +348,6 @@ def test_a_finalizer_can_use_a_client_that_is_collected_with_it():
     client.put("key", "")
     (thread,) = loop_threads()
     del client, session
-    gc.collect()
+    collect_garbage()
     thread.join(WAIT_S)
     assert not cluster.data and cluster.closed

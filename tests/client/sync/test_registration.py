@@ -1,11 +1,10 @@
 """The blocking client's registrations."""
 
-import gc
-
 import pytest
 
 from ostraka import Client
 from ostraka.clock import BootClock
+from tests.garbage import collect_garbage
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport
 
 
@@ -27,7 +26,7 @@ def test_a_block_writes_updates_and_deletes_its_key(client):
 def test_a_registration_needs_neither_a_block_nor_a_reference(client, monkeypatch):
     monkeypatch.setattr("ostraka.recipes.registration.FIRST_PAUSE_S", 0.001)
     client.register("api/7", "a", ttl=600)
-    gc.collect()
+    collect_garbage()
     with client.watch("api/7", only="put") as watch:
         assert client.delete("api/7").deleted == 1
         assert watch.poll(60).text == "a"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
@@ -22,6 +21,7 @@ from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import ExchangeRequest, ExchangeResponse
 from tests.client.transport.servers import error_of
+from tests.garbage import collect_garbage
 from tests.rigs.clocks import turns
 from tests.rigs.transport.cluster import FakeCluster
 
@@ -307,7 +307,7 @@ def test_closing_at_any_point_of_a_call_leaves_no_socket_task_or_log_line(new_lo
                     break
         assert was_connected
 
-    gc.collect()
+    collect_garbage()
     with asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(main())
     assert not caplog.records

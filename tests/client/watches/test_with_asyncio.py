@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import inspect
 import itertools
 import math
@@ -19,6 +18,7 @@ from ostraka.transport import connection
 from ostraka.v1.common_pb2 import NO_LEADER, NOT_UPGRADED, OVERLOADED
 from tests.client.calls.networks import Network
 from tests.client.watches.watching import SETTLED, put_all, set_behavior, with_client
+from tests.garbage import collect_garbage
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.replies import failing, silent
@@ -194,7 +194,7 @@ async def test_a_watch_that_has_raised_an_error_is_collected(cluster, client, cl
         await watch.poll()
     reference = weakref.ref(watch)
     del watch
-    gc.collect()
+    collect_garbage()
     assert reference() is None
 
 
