@@ -8,6 +8,8 @@ B3. No replica receives an entry twice.
 B4. No put of the writer fails, because its load fits into its timeout.
 B5. The writer gets most of the rate that the links to a majority allow, even if one follower has a slower link.
 B6. After the load, all replicas catch up at nearly the rate of their links.
+
+On a lossy link, the manual promises that rate only after a time of growth. B4 and B5 do not count that time.
 """
 
 from __future__ import annotations
@@ -43,11 +45,14 @@ SETTINGS = {**DEFAULTS, "log": Log(segment_bytes=20 << 20)}
 """The size of a segment affects only the memory of the simulated disks."""
 LOCK_TTL_S = 5.0
 BYSTANDER_INTERVAL_S = 0.1
+WRITER_TIMEOUT_S = 5.0
 OUTSTANDING_S = 1.2
 """The time in which the link carries the puts that wait for it. Further callers cover the round trips."""
 PUTS_IN_SEQUENCE_MIN = 12
 LOSSY_RUN_S_MIN = 6.0
 """A retransmission timeout stalls a link for about 0.25 s, so a few of them would decide B5 in a shorter run."""
+LOSSY_GROWTH_ROUND_TRIPS = 25
+"""`docs/concepts/performance.md` allows the rate 3 s to grow on a lossy link with a round trip of 120 ms."""
 RATE_SHARE_MIN = 0.7
 CATCH_UP_MARGIN_S = 3.0
 
@@ -73,6 +78,11 @@ class LinksPlan(Plan):
     def latency_s(self) -> float:
         """The round trips of a put. A lost packet adds one, and a remote writer's put crosses a second link."""
         return self.distance.round_trip_s * (2 if self.distance.loss else 1) * (1 + self.is_writer_remote)
+
+    @property
+    def growth_s(self) -> float:
+        """The time at the start of the load for which no rate is promised."""
+        return LOSSY_GROWTH_ROUND_TRIPS * self.distance.round_trip_s if self.distance.loss else 0.0
 
 
 class LinksTier:
@@ -100,7 +110,7 @@ class LinksTier:
         link_latency_s = replace(plan, is_writer_remote=False).latency_s
         shortest_s = PUTS_IN_SEQUENCE_MIN * (plan.latency_s + link_latency_s)
         if plan.distance.loss:
-            shortest_s = max(shortest_s, LOSSY_RUN_S_MIN)
+            shortest_s = max(shortest_s, plan.growth_s + LOSSY_RUN_S_MIN)
         return replace(plan, duration_s=max(plan.duration_s, shortest_s))
 
     def run(self, plan: LinksPlan, recorder: Recorder | None = None) -> Outcome:
@@ -135,6 +145,8 @@ class Run:
         self._plan = plan
         self._prefixes = [f"{number:02}/" for number in range(plan.shards + 1)]
         self._written_bytes = 0
+        self._judged_bytes = 0
+        """The part of `_written_bytes` that counts for B5."""
 
     async def live(self) -> None:
         plan = self._plan
@@ -200,17 +212,19 @@ class Run:
         plan = self._plan
         cluster = self._cluster
         distance = plan.distance
-        writer = cluster.client(near=cluster.nodes[plan.is_writer_remote])
+        writer = cluster.client(near=cluster.nodes[plan.is_writer_remote], timeout=WRITER_TIMEOUT_S + plan.growth_s)
         await asyncio.gather(*(writer.put(prefix, "") for prefix in self._prefixes))  # This opens its sessions.
 
         began = cluster.now
         outstanding_s = OUTSTANDING_S + plan.latency_s
         callers = max(2, round(plan.load * outstanding_s * distance.bytes_per_s / plan.value_bytes))
-        await asyncio.gather(*(self._put(writer, number, began + plan.duration_s) for number in range(callers)))
+        judged_from = began + plan.growth_s
+        until = began + plan.duration_s
+        await asyncio.gather(*(self._put(writer, number, judged_from, until) for number in range(callers)))
 
         put_s = plan.latency_s + (1 + plan.is_writer_remote) * plan.value_bytes / distance.bytes_per_s
         possible = min(distance.bytes_per_s, callers * plan.value_bytes / put_s)
-        rate = self._written_bytes / (cluster.now - began)
+        rate = self._judged_bytes / (cluster.now - judged_from)
         self.trace.note(f"- the writer got {rate / possible:.0%} of the possible rate")
         if rate < RATE_SHARE_MIN * possible:
             raise Violation("B5", f"the writer got {rate / 1e6:.2f} MB/s of {possible / 1e6:.2f}")
@@ -218,7 +232,7 @@ class Run:
         slowest = RATE_SHARE_MIN * plan.slow_share * distance.bytes_per_s
         await self._must_catch_up(max(cluster.now, began + self._written_bytes / slowest) + CATCH_UP_MARGIN_S)
 
-    async def _put(self, writer: SimulatedClient, number: int, until: float) -> None:
+    async def _put(self, writer: SimulatedClient, number: int, judged_from: float, until: float) -> None:
         key = f"{self._prefixes[number % self._plan.shards]}{number}"
         value = bytes(self._plan.value_bytes)
         while self._cluster.now < until:
@@ -227,6 +241,8 @@ class Run:
             except OstrakaError as error:
                 raise Violation("B4", f"a put failed: {error!r}") from error
             self._written_bytes += len(value)
+            if self._cluster.now >= judged_from:
+                self._judged_bytes += len(value)
 
     async def _must_catch_up(self, deadline: float) -> None:
         cluster = self._cluster
