@@ -1,13 +1,14 @@
-"""Each object gets each of its public calls at each point at which one of its tasks waits.
+"""Each object gets each of its public calls wherever one of its tasks waits, in each state of the cluster.
 
 A first run goes through all faults, and records the points. It is then repeated up to each point, once for each call.
+What a call has confirmed must hold in every later iteration of the event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import pytest
@@ -26,22 +27,48 @@ MODULES = {
 """The modules whose lines distinguish the points."""
 
 
-async def update(subject: RegistrationSubject) -> None:
+Confirmed = Callable[[], bool]
+"""Returns whether the result that a call has confirmed still holds."""
+
+
+async def update(subject: RegistrationSubject) -> Confirmed | None:
     with suppress(errors.Unauthenticated):  # The registration then keeps its value.
-        await subject.object.update("updated")
+        is_confirmed = await subject.object.update("updated")
         subject.value = "updated"
+        if is_confirmed:
+            assert subject.stage.cluster.get(KEY) == "updated"
+            # A lease that an earlier outage has used up may still expire.
+            return lambda: subject.stage.cluster.get(KEY) in ("updated", None)
+    return None
+
+
+async def sync(subject: Subject) -> Confirmed:
+    subject.stage.cluster.put(KEY, "before the sync")
+    await subject.object.sync()
+    return lambda: subject.object.text(KEY) == "before the sync"
+
+
+async def enter(subject: Subject) -> None:
+    await subject.object.__aenter__()
+
+
+async def close(subject: Subject) -> Confirmed | None:
+    await subject.object.close()
+    if isinstance(subject, RegistrationSubject):
+        return lambda: subject.stage.cluster.get(KEY) != subject.value
+    return None
 
 
 CALLS = {
-    "cache": {"sync": lambda subject: subject.object.sync(), "__aenter__": lambda subject: subject.object.__aenter__()},
+    "cache": {"sync": sync, "__aenter__": enter},
     "subscription": {
         "started": lambda subject: subject.object.started(),
         "wait": lambda subject: subject.object.wait(),
     },
-    "registration": {"update": update, "__aenter__": lambda subject: subject.object.__aenter__()},
+    "registration": {"update": update, "__aenter__": enter},
 }
 CLOSING_CALLS = {
-    "close": lambda subject: subject.object.close(),
+    "close": close,
     "client": lambda subject: subject.stage.client.close(),
 }
 
@@ -61,36 +88,57 @@ def points_of(loop: asyncio.AbstractEventLoop) -> Iterator[tuple]:
         yield *stack, "ready" if task._fut_waiter is None or task._fut_waiter.done() else "waiting"
 
 
-async def go_through_faults(subject: Subject) -> None:
-    """Start during an outage, and then meet a change, a denial and a new cluster."""
-    stage = subject.stage
-    cluster = stage.cluster
-    cluster.put(KEY, "first")
-    cluster.disconnect()
-    subject.object = subject.create(in_background=True)
-    if inspect.isawaitable(subject.object):
-        await subject.object
+class Faults:
+    """Starts an object during an outage, and then takes its cluster through further states."""
 
-    steps = [
-        (1.5, FaultyCluster.heal),
-        (2.0, lambda cluster: cluster.delete(KEY) if isinstance(subject, RegistrationSubject) else None),
-        (1.0, FaultyCluster.reject_credentials),
-        (0.5, FaultyCluster.heal),
-        (5.0, FaultyCluster.replace),
-        (0.0, lambda cluster: None if isinstance(subject, RegistrationSubject) else cluster.put(KEY, "second")),
-        (1.5, FaultyCluster.heal),
-    ]
-    for seconds, step in steps:
-        await stage.sleep(seconds)
-        step(cluster)
-    await stage.sleep(3.0)
+    def __init__(self, subject: Subject) -> None:
+        self._subject = subject
+        self.state = "first outage"
+
+    def points(self) -> list[tuple]:
+        """Return the points at which the object's tasks are waiting, each with the state of the cluster."""
+        return [(self.state, *point) for point in sorted(points_of(self._subject.stage.loop))]
+
+    async def run(self) -> None:
+        subject = self._subject
+        stage = subject.stage
+        cluster = stage.cluster
+        cluster.put(KEY, "first")
+        cluster.disconnect()
+        subject.object = subject.create(in_background=True)
+        if inspect.isawaitable(subject.object):
+            await subject.object
+        await stage.sleep(1.5)
+
+        is_registration = isinstance(subject, RegistrationSubject)
+
+        def replace(cluster: FaultyCluster) -> None:
+            cluster.replace()
+            if not is_registration:  # A subscription reports no deletes in another cluster.
+                cluster.put(KEY, "third")
+
+        states = [
+            ("after the first outage", FaultyCluster.heal, 2.0),
+            ("changed", lambda cluster: cluster.delete(KEY) if is_registration else cluster.put(KEY, "second"), 1.0),
+            ("denying", FaultyCluster.reject_credentials, 0.5),
+            ("after the denial", FaultyCluster.heal, 5.0),
+            ("outage that outlasts the lease", FaultyCluster.disconnect, 7.0),
+            ("after that outage", FaultyCluster.heal, 5.0),
+            ("replaced", replace, 1.5),
+            ("after the replacement", FaultyCluster.heal, 3.0),
+        ]
+        for state, begin, seconds in states:
+            self.state = state
+            begin(cluster)
+            await stage.sleep(seconds)
 
 
 def all_points(kind: str) -> list[tuple]:
     points = {}
     with AsyncioStage() as stage:
-        stage.before_iteration = lambda: points.update(dict.fromkeys(sorted(points_of(stage.loop))))
-        stage.run(go_through_faults(SUBJECTS[kind](stage)))
+        faults = Faults(SUBJECTS[kind](stage))
+        stage.before_iteration = lambda: points.update(dict.fromkeys(faults.points()))
+        stage.run(faults.run())
         stage.before_iteration = lambda: None
     return list(points)
 
@@ -98,17 +146,18 @@ def all_points(kind: str) -> list[tuple]:
 def call_at_point(subject: Subject, point: tuple, call) -> asyncio.Task:
     """Go through the faults until a task is at a point, and make a call before that task continues."""
     stage = subject.stage
-    faults = stage.loop.create_task(go_through_faults(subject))
+    faults = Faults(subject)
+    running = stage.loop.create_task(faults.run())
     calls = []
 
     def call_if_reached() -> None:
-        if not calls and point in points_of(stage.loop):
+        if not calls and faults.state == point[0] and point in faults.points():
             calls.append(stage.loop.create_task(call(subject)))
             stage.loop._ready.rotate(1)  # The call becomes the first callback of this iteration.
-            faults.cancel()
+            running.cancel()
 
     stage.before_iteration = call_if_reached
-    stage.run(asyncio.wait([faults]))
+    stage.run(asyncio.wait([running]))
     stage.before_iteration = lambda: None
     (task,) = calls
     return task
@@ -118,13 +167,25 @@ def check_call(kind: str, name: str, point: tuple) -> None:
     with AsyncioStage() as stage:
         subject = SUBJECTS[kind](stage)
         call = call_at_point(subject, point, (CALLS[kind] | CLOSING_CALLS)[name])
+        undone_at = []
+
+        def check_confirmed_result() -> None:
+            has_succeeded = call.done() and not call.cancelled() and call.exception() is None
+            if has_succeeded and (holds := call.result()) and not holds():
+                undone_at.append(stage.now())
+
+        stage.before_iteration = check_confirmed_result
         stage.run(asyncio.wait([call], timeout=2 * TIMEOUT_S))
         assert call.done() or name in ("started", "wait")
         call.cancel()
         stage.recover()
+        stage.before_iteration = lambda: None
+        assert not undone_at, "a confirmed result was undone"
 
         failure = None if call.cancelled() else call.exception()
-        assert isinstance(failure, errors.Retryable | errors.OutcomeUnknown | errors.Unauthenticated | None)
+        has_lost_its_position = name == "wait" and "replace" in point[0] and isinstance(failure, errors.Compacted)
+        if not has_lost_its_position:
+            assert isinstance(failure, errors.Retryable | errors.OutcomeUnknown | errors.Unauthenticated | None)
         if name in CLOSING_CALLS:
             assert (stage.cluster.waiting_requests, list(points_of(stage.loop))) == (0, [])
             assert kind != "registration" or stage.do(stage.cluster.get, KEY) != subject.value
@@ -139,7 +200,7 @@ def check_call(kind: str, name: str, point: tuple) -> None:
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind in CALLS for name in CALLS[kind] | CLOSING_CALLS])
 def test_a_call_ends_in_time_and_leaves_the_object_working_or_closed(kind, name):
     points = all_points(kind)
-    assert len(points) > 8
+    assert len({point[1:] for point in points}) > 8
     for point in points:
         try:
             check_call(kind, name, point)
