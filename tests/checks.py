@@ -1,21 +1,32 @@
 """Divides the deep and the long tier between `.ci/run` and `.ci/release`. `DESIGN.md` explains the rules."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import StrEnum
+from typing import NamedTuple
 
 import pytest
 
+from tests.stored_times import shared_fixtures
 from tests.tiers import Tier, by_function, tier_of
 
-FUNCTION_SECONDS_MAX = 2.0
-"""CI runs as many cases of a deep test function as fit into this time, and at least one."""
 
-CASE_SECONDS_MAX = 5.0
-"""CI runs no case of a deep test function whose cases each take longer than this."""
+class Limits(NamedTuple):
+    """The time that CI spends on a deep test function without a marker."""
 
+    function_seconds: float
+    """CI runs as many cases as fit into this time, but at least one with each value of each parameter."""
+    case_seconds: float
+    """CI runs no case, and sets up no shared fixture, that takes longer than this."""
+
+
+USUAL_LIMITS = Limits(2.0, 2.5)
 CORE_FOLDERS = ("coordination", "disk", "driver", "machine", "membership", "paxos", "shard", "upgrade")
-CORE_FACTOR = 2
-"""A fault in the code that these folders test can lose data, so both limits are this many times higher for them."""
+DURABILITY_FOLDERS = ("backup", "commands", "hosting", "node", "recovery", "simulation")
+LIMITS = dict.fromkeys(CORE_FOLDERS, Limits(4.0, 10.0)) | dict.fromkeys(DURABILITY_FOLDERS, Limits(2.0, 5.0))
+"""A fault in the code that these folders test can lose data, so they get more time."""
+
+SEED = "seed"
+"""The name of the only parameter whose values are interchangeable."""
 
 
 class Check(StrEnum):
@@ -25,40 +36,51 @@ class Check(StrEnum):
     RELEASE = "release"
 
 
-def select(items: Sequence[pytest.Item], check: Check, case_seconds: Mapping[str, float]) -> set[pytest.Item]:
-    """Return those of `items` that `check` runs. `case_seconds` has the stored time of a case of each function."""
+def select(items: Sequence[pytest.Item], check: Check, seconds: Mapping[str, float]) -> set[pytest.Item]:
+    """Return those of `items` that `check` runs. `seconds` has the stored times of the functions and the fixtures."""
     slower = [item for item in items if tier_of(item) is not Tier.QUICK]
-    in_ci = {item for item in slower if item.get_closest_marker("ci")}
+    eligible = [item for item in slower if not item.get_closest_marker("release")]
+    in_ci = {item for item in eligible if item.get_closest_marker("ci")}
+    set_up_anyway = {fixture for item in in_ci for fixture in shared_fixtures(item)}
 
-    candidates = [item for item in slower if item not in in_ci and _is_divided_by_time(item)]
+    candidates = [item for item in eligible if item not in in_ci and _is_divided_by_time(item)]
     for function, cases in by_function(candidates).items():
-        count = cases_in_ci(function, len(cases), case_seconds.get(function))
-        in_ci.update(evenly_spaced(cases, count))
+        folder = function.removeprefix("tests/").partition("/")[0]
+        limits = LIMITS.get(folder, USUAL_LIMITS)
+
+        # A function or a fixture without a stored time is new, and new code has the most bugs. It counts as free.
+        parts = {function} | (shared_fixtures(cases[0]) - set_up_anyway)
+        if all(seconds.get(part, 0.0) <= limits.case_seconds for part in parts):
+            in_ci.update(_sample(cases, seconds.get(function, 0.0), limits.function_seconds))
 
     return in_ci if check is Check.CI else set(slower) - in_ci
 
 
 def _is_divided_by_time(item: pytest.Item) -> bool:
     # The quick tier has already run a scaled test at a small size.
-    is_for_release = any(item.get_closest_marker(name) for name in ("scaled", "hypothesis", "release"))
-    return tier_of(item) is Tier.DEEP and not is_for_release
+    is_scaled = any(item.get_closest_marker(name) for name in ("scaled", "hypothesis"))
+    return tier_of(item) is Tier.DEEP and not is_scaled
 
 
-def cases_in_ci(function: str, cases: int, seconds: float | None) -> int:
-    """Return how many cases of a deep test function CI runs, if each of them takes `seconds`."""
-    # A function without a stored time is new, and new code has the most bugs.
-    if seconds is None:
+def _sample(cases: Sequence[pytest.Item], case_seconds: float, seconds_max: float) -> Collection[pytest.Item]:
+    """Return the cases of a function that fit into a time, and further ones until each parameter value occurs."""
+    if len(cases) * case_seconds <= seconds_max:
         return cases
 
-    is_core = function.startswith(tuple(f"tests/{folder}/" for folder in CORE_FOLDERS))
-    factor = CORE_FACTOR if is_core else 1
-    if seconds > factor * CASE_SECONDS_MAX:
-        return 0
-    if cases * seconds <= factor * FUNCTION_SECONDS_MAX:
-        return cases
-    return max(1, int(factor * FUNCTION_SECONDS_MAX / seconds))
+    # The cases are evenly spaced. They include the last one, which is the newest release or the largest size.
+    count = max(1, int(seconds_max / case_seconds))
+    chosen = [cases[-1 - number * len(cases) // count] for number in range(count)]
+
+    values = {case: _distinguishing_values(case) for case in cases}
+    missing = set().union(*values.values()).difference(*(values[case] for case in chosen))
+    while missing:
+        best = max(cases, key=lambda case: len(values[case] & missing))
+        chosen.append(best)
+        missing -= values[best]
+    return chosen
 
 
-def evenly_spaced(cases: Sequence[pytest.Item], count: int) -> list[pytest.Item]:
-    """Return `count` of the cases. They include the last one, which is the newest release or the largest size."""
-    return [cases[-1 - number * len(cases) // count] for number in range(count)]
+def _distinguishing_values(case: pytest.Item) -> set[tuple[str, str]]:
+    """Return the name and the value of each parameter except the seed. A value is text, because it may be mutable."""
+    parameters = case.callspec.params if hasattr(case, "callspec") else {}
+    return {(name, repr(value)) for name, value in parameters.items() if name != SEED}

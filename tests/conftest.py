@@ -49,6 +49,8 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(TierTimes(tiers.selected))
 
     is_worker = hasattr(config, "workerinput")
+    if config.getoption("store_times"):
+        config.pluginmanager.register(stored_times.SeparateSharedWork(config.rootpath))
     if config.getoption("store_times") and not is_worker:
         if not config.getoption("check") and tiers.selected not in (tiers.Tier.DEEP, tiers.Tier.LONG):
             raise pytest.UsageError("the quick tier has no stored times: add --check, --tier=deep or --tier=long")

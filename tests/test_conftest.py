@@ -128,28 +128,36 @@ DIVIDED = """
 import pytest
 
 pytestmark = pytest.mark.deep
-cases = pytest.mark.parametrize("case", range(6))
+seeds = pytest.mark.parametrize("seed", range(6))
 
-@cases
-def test_fast(case): print(f"<fast_{case}>")
+@seeds
+def test_fast(seed): print(f"<fast_{seed}>")
 
-@cases
-def test_medium(case): print(f"<medium_{case}>")
+@seeds
+def test_medium(seed): print(f"<medium_{seed}>")
 
-@cases
-def test_slow(case): print(f"<slow_{case}>")
+@seeds
+def test_slow(seed): print(f"<slow_{seed}>")
 
 def test_very_slow(): print("<very_slow>")
 
 @pytest.mark.ci
 def test_very_slow_but_risky(): print("<risky>")
 
+@pytest.mark.ci
 @pytest.mark.release
 def test_fast_but_rare(): print("<rare>")
 
 def test_new(): print("<new>")
 """
-STORED_SECONDS = {"fast": 0.1, "medium": 1, "slow": 4, "very_slow": 60, "very_slow_but_risky": 60, "fast_but_rare": 0.1}
+STORED_SECONDS = {
+    "fast": 0.1,
+    "medium": 1,
+    "slow": 2.5,
+    "very_slow": 60,
+    "very_slow_but_risky": 60,
+    "fast_but_rare": 0.1,
+}
 
 
 def _store_times(directory: Path, seconds: dict[str, float]) -> None:
@@ -170,6 +178,79 @@ def test_ci_gets_fewer_cases_of_slower_tests_and_the_release_check_gets_the_rest
 
     assert in_ci == [*(f"fast_{case}" for case in range(6)), "medium_2", "medium_5", "slow_5", "risky", "new"]
     assert len(in_ci + in_release) == len({*in_ci, *in_release}) == 22
+
+
+DIFFERENT_CASES = """
+import pytest
+
+pytestmark = pytest.mark.deep
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("fault", ["crash", "pause"])
+@pytest.mark.parametrize("workload", ["locks", "queues", "watches"])
+def test_slow(workload, fault, seed): print(f"<{workload}> <{fault}>")
+"""
+
+
+@pytest.mark.deep
+def test_ci_gets_each_value_of_each_parameter_except_the_seed(tmp_path: Path) -> None:
+    _store_times(tmp_path, STORED_SECONDS)
+    printed = _printed_by("ci", DIFFERENT_CASES, tmp_path)
+
+    assert set(printed) == {"locks", "queues", "watches", "crash", "pause"}
+    assert len(printed) == 2 * 3
+
+
+SHARING = """
+import _pytest.timing, functools, pytest, time
+
+pytestmark = pytest.mark.deep
+now = 0.0
+time.perf_counter = _pytest.timing.perf_counter = lambda: now
+
+def spend(seconds):
+    global now
+    now += seconds
+
+@pytest.fixture(scope="module")
+def campaign(): spend(40)
+
+@pytest.fixture(scope="module")
+def unwanted(): spend(50)
+
+@pytest.fixture
+def results(campaign): spend(1)
+
+@functools.cache
+def cached(): spend(60)
+
+def test_pays_for_the_campaign(results): print("<pays>")
+
+@pytest.mark.ci
+def test_needs_the_campaign(campaign): print("<needs>")
+
+def test_pays_for_the_unwanted(unwanted): print("<unwanted>")
+def test_shares_the_unwanted(unwanted): print("<unwanted>")
+
+def test_fills_the_cache(): print("<cached>", cached())
+def test_uses_the_cache(): print("<cached>", cached())
+"""
+
+
+@pytest.mark.deep
+def test_tests_that_share_slow_work_are_in_the_same_check_whichever_of_them_ran_first(tmp_path: Path) -> None:
+    _store_times(tmp_path, {})
+    _pytest(SHARING, tmp_path, "--tier=deep", "--store-times", "--numprocesses=1")
+
+    stored = {name.partition("::")[2]: seconds for name, seconds in stored_times.load(tmp_path).items()}
+    assert {name: seconds for name, seconds in stored.items() if seconds > stored_times.SECONDS_MIN} == {
+        "campaign": 40,
+        "unwanted": 50,
+        "test_pays_for_the_campaign": 1,
+        "test_fills_the_cache": 60,
+        "test_uses_the_cache": 60,
+    }
+    assert _printed_by("ci", SHARING, tmp_path) == ["pays", "needs"]
 
 
 @pytest.mark.deep

@@ -105,6 +105,7 @@ async def load_32_keys(cluster, make_call, per_s):
         ),
     ],
 )
+@pytest.mark.release
 def test_load_splits_a_shard_only_if_the_split_divides_the_load(make_call, per_s, expected) -> None:
     async def scenario(cluster: Cluster) -> None:
         await load_32_keys(cluster, make_call, per_s)

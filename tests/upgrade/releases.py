@@ -16,6 +16,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import pytest
+
 from tests.e2e.harness import GROUP
 from tests.tiers import quick_and_deep
 
@@ -24,13 +26,23 @@ INSTALLED = HERE.parent.parent / "build" / "releases"
 CONTENTS = "contents.json"
 RELEASED = (4, 9, 10, 11, 12, 13, 14, 15)
 """The feature levels that were released."""
-BY_TIER = quick_and_deep(RELEASED[-1:], RELEASED[:-1])
-"""The same levels as test parameters. Only the latest release is in the quick tier."""
+BY_TIER = [
+    RELEASED[-1],
+    pytest.param(RELEASED[0], marks=pytest.mark.deep),
+    *(pytest.param(level, marks=[pytest.mark.deep, pytest.mark.release]) for level in RELEASED[1:-1]),
+]
+"""The same levels as test parameters. The quick tier has the latest release, and CI adds the first."""
 
 
 def since(first: int) -> list[Any]:
     """Return the levels from `first` on as test parameters. Only the latest release is in the quick tier."""
     return quick_and_deep(RELEASED[-1:], [level for level in RELEASED[:-1] if level >= first])
+
+
+def writers(first: int) -> list[Any]:
+    """Return the levels from `first` on as parameters of a long test. CI runs the first and the latest of them."""
+    levels = [level for level in RELEASED if level >= first]
+    return [pytest.param(level, marks=pytest.mark.ci if level in (levels[0], levels[-1]) else ()) for level in levels]
 
 
 def folder(level: int) -> Path:

@@ -21,8 +21,6 @@ from tests.repo.sources import ROOT
 from tests.simulation.stack.simulator.cluster import run
 from tests.upgrade import administered, backups, batched, releases, upgraded
 
-pytestmark = pytest.mark.ci
-
 
 @pytest.fixture(params=range(1, FORMAT + 1))
 def stored(request, tmp_path):
@@ -70,8 +68,9 @@ def test_a_stored_backup_can_be_restored(stored):
 @pytest.mark.parametrize(
     ("level", "kind", "cuts"),
     [
-        *((level, administered, 2) for level in releases.RELEASED if level >= Level.BACKUPS),
-        *((level, batched, 1) for level in releases.RELEASED if level >= Level.CROSS_SHARD_BATCHES),
+        pytest.param(*writer.values, kind, cuts, marks=writer.marks)
+        for first, kind, cuts in [(Level.BACKUPS, administered, 2), (Level.CROSS_SHARD_BATCHES, batched, 1)]
+        for writer in releases.writers(first)
     ],
 )
 def test_the_backup_of_a_release_restores_its_users_queues_and_keys(level, kind, cuts, tmp_path):
@@ -94,7 +93,7 @@ def test_the_backup_of_a_release_restores_its_users_queues_and_keys(level, kind,
 
 @pytest.mark.e2e
 @pytest.mark.long
-@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.QUOTAS])
+@pytest.mark.parametrize("level", releases.writers(Level.QUOTAS))
 def test_the_backup_of_a_release_restores_its_quotas_and_delayed_jobs(level, tmp_path):
     contents = releases.unpack(releases.folder(level) / upgraded.BACKUP, tmp_path)
 
@@ -121,6 +120,7 @@ def test_a_new_backup_has_the_tables_and_views_of_its_format(tmp_path):
 
 @pytest.mark.e2e
 @pytest.mark.long
+@pytest.mark.ci
 def test_release_0_3_verifies_a_backup_with_confirmations(tmp_path):
     async def back_up(cluster):
         async with cluster.client(timeout=30.0) as client:

@@ -18,9 +18,12 @@ from tests.upgrade import administered, batched, bounded, failed, releases, shar
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, normalized, seen
 
-pytestmark = pytest.mark.ci
-
-ARCHIVES = [archive for level in releases.RELEASED for archive in releases.archives(level)]
+ARCHIVES = [
+    pytest.param(archive, marks=pytest.mark.ci if level == releases.RELEASED[-1] or "killed-3" in archive.name else ())
+    for level in releases.RELEASED
+    for archive in releases.archives(level)
+]
+"""CI opens all directories of the latest release, and those of a killed cluster of each earlier one."""
 ALL_HISTORY = "\n[history]\nage_ms = 0\nrevisions = 0\n"
 """Disables automatic compaction, which would discard the stored history as soon as a leader is elected."""
 
@@ -71,7 +74,7 @@ def test_a_directory_opens_with_nothing_lost(archive, tmp_path):
 
 @pytest.mark.e2e
 @pytest.mark.long
-@pytest.mark.parametrize("level", releases.RELEASED)
+@pytest.mark.parametrize("level", releases.writers(releases.RELEASED[0]))
 def test_a_directory_rolls_back_until_the_upgrade_is_finished(level, tmp_path):
     contents = releases.unpack(releases.folder(level) / "killed-1.tar.xz", tmp_path / "kept")
     commands = [(), releases.install(releases.wheel(level), tmp_path / "old")]
@@ -89,7 +92,7 @@ def test_a_directory_rolls_back_until_the_upgrade_is_finished(level, tmp_path):
 
 @pytest.mark.e2e
 @pytest.mark.long
-@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.SHARDS])
+@pytest.mark.parametrize("level", releases.writers(Level.SHARDS))
 def test_shards_leases_locks_and_transactions_in_flight_survive(level, tmp_path):
     contents = releases.unpack(releases.folder(level) / sharded.ARCHIVE, tmp_path / "kept")
 
@@ -108,7 +111,7 @@ def test_shards_leases_locks_and_transactions_in_flight_survive(level, tmp_path)
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.parametrize("archive", administered.ARCHIVES)
-@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.MEMBERSHIP])
+@pytest.mark.parametrize("level", releases.writers(Level.MEMBERSHIP))
 def test_a_replaced_node_users_queues_and_the_etcd_prefix_survive(level, archive, tmp_path):
     contents = releases.unpack(releases.folder(level) / archive, tmp_path / "kept")
 
@@ -133,7 +136,7 @@ def test_a_replaced_node_users_queues_and_the_etcd_prefix_survive(level, archive
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.parametrize("archive", upgraded.ARCHIVES)
-@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.QUOTAS])
+@pytest.mark.parametrize("level", releases.writers(Level.QUOTAS))
 def test_quotas_events_delayed_jobs_and_a_conversion_in_progress_survive(level, archive, tmp_path):
     contents = releases.unpack(releases.folder(level) / archive, tmp_path / "kept")
     layouts = [releases.rows_by_layout(store) for store in (tmp_path / "kept").glob("*/group-[1-9].db")]
@@ -168,7 +171,7 @@ def test_quotas_events_delayed_jobs_and_a_conversion_in_progress_survive(level, 
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.parametrize("archive", batched.ARCHIVES)
-@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.CROSS_SHARD_BATCHES])
+@pytest.mark.parametrize("level", releases.writers(Level.CROSS_SHARD_BATCHES))
 def test_an_unresolved_batch_typed_values_permissions_and_passwords_survive(level, archive, tmp_path):
     contents = releases.unpack(releases.folder(level) / archive, tmp_path / "kept")
 
@@ -188,7 +191,7 @@ def test_an_unresolved_batch_typed_values_permissions_and_passwords_survive(leve
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("archive", zoned.ARCHIVES)
-@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.PREFERRED_LEADERS])
+@pytest.mark.parametrize("level", releases.writers(Level.PREFERRED_LEADERS))
 def test_preferred_zones_a_complete_compaction_and_the_result_of_a_release_survive(level, archive, tmp_path):
     contents = releases.unpack(releases.folder(level) / archive, tmp_path / "kept")
 
@@ -207,14 +210,14 @@ def test_preferred_zones_a_complete_compaction_and_the_result_of_a_release_survi
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("archive", bounded.ARCHIVES)
-@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.BOUNDED_COUNTERS])
+@pytest.mark.parametrize("level", releases.writers(Level.BOUNDED_COUNTERS))
 def test_bounded_counters_and_their_errors_survive(level, archive, tmp_path):
     _verify_before_and_after_upgrade(releases.folder(level) / archive, bounded.verify, tmp_path)
 
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("archive", failed.ARCHIVES)
-@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.SAVED_FAILURES])
+@pytest.mark.parametrize("level", releases.writers(Level.SAVED_FAILURES))
 def test_errors_of_cross_shard_transactions_and_their_staged_parts_survive(level, archive, tmp_path):
     _verify_before_and_after_upgrade(releases.folder(level) / archive, failed.verify, tmp_path)
 

@@ -68,10 +68,10 @@ def commands(machine, seed):
 def at_every_shard_level(test):
     """Run a test for each release, and each level that a shard can have while that release is one of its replicas.
 
-    The quick tier has the latest release at its own level.
+    The quick tier has the latest release at its own level. CI leaves the other pairs to `.ci/release`.
     """
     pairs = [(release, level) for release in releases.RELEASED for level in releases.RELEASED if level <= release]
-    cases = [*(pytest.param(*pair, marks=pytest.mark.deep) for pair in pairs[:-1]), pairs[-1]]
+    cases = [*(pytest.param(*pair, marks=[pytest.mark.deep, pytest.mark.release]) for pair in pairs[:-1]), pairs[-1]]
     return pytest.mark.parametrize(("release", "level"), cases, indirect=["release"])(test)
 
 

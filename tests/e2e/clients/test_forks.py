@@ -76,7 +76,7 @@ def output_of(process: subprocess.Popen[str]) -> str:
 @pytest.mark.parametrize(
     "program",
     [
-        "held_locks_and_leases",
+        pytest.param("held_locks_and_leases", marks=pytest.mark.ci),
         "module_level_objects",
         "busy_threads",
         "watches_and_scans",
@@ -103,8 +103,17 @@ def test_greenlets_behave_like_threads(cluster: Cluster, patched: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("preload", [False, True])
-@pytest.mark.parametrize("worker", ["sync", "gthread", "gevent"])
+@pytest.mark.parametrize(
+    ("worker", "preload"),
+    [
+        ("sync", False),
+        ("sync", True),
+        ("gthread", False),
+        pytest.param("gthread", True, marks=pytest.mark.ci),
+        ("gevent", False),
+        ("gevent", True),
+    ],
+)
 def test_gunicorn(cluster: Cluster, worker: str, preload: bool, tmp_path: Path) -> None:
     def request(_: int) -> int:
         with closing(HTTPConnection(*listener.getsockname(), timeout=HANG_S)) as connection:

@@ -108,6 +108,7 @@ def test_the_sdist_builds_the_same_wheel(built: Built, tmp_path: Path) -> None:
     assert (again.name, again.read_bytes()) == (built.wheel.name, built.wheel.read_bytes())
 
 
+@pytest.mark.release
 def test_the_guide_installs_from_a_git_url(tmp_path: Path) -> None:
     git = ("git", "-C", str(export(tmp_path / "clone")), "-c", "user.name=Test", "-c", "user.email=test@example.com")
     for command in ("init", "add --all", "commit --no-gpg-sign --message=export"):

@@ -30,16 +30,19 @@ def test_a_seed_violates_no_invariant(seed: int) -> None:
 
 
 @pytest.mark.deep
+@pytest.mark.ci
 def test_no_invariant_is_violated(summary: Summary) -> None:
     assert not summary.failed, "\n".join(describe(outcome, SUBJECT) for outcome in summary.failed[:3])
 
 
 @pytest.mark.deep
+@pytest.mark.ci
 def test_run_is_reproducible_in_a_process_with_another_string_hash_seed(summary: Summary) -> None:
     assert summary.repeated > 0
     assert summary.unrepeatable == []
 
 
 @pytest.mark.deep
+@pytest.mark.ci
 def test_every_fault_class_fires(summary: Summary) -> None:
     assert summary.coverage.never == []

@@ -8,7 +8,7 @@ from tests.simulation.report import describe
 from tests.simulation.subject import Subject
 from tests.simulation.swarm import Size, Unit, campaign
 
-pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+pytestmark = [pytest.mark.simulation, pytest.mark.deep, pytest.mark.ci]
 
 SUBJECT = Subject("stack")
 SEEDS = 8

@@ -87,6 +87,7 @@ def digest(name: str) -> str:
     return outcome_of(name).digest
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_workload_passes_and_reaches_its_paths(name: str) -> None:
     assert [path for path in SCRIPTS[name].paths if not outcome_of(name).counts[path]] == []
