@@ -20,8 +20,9 @@ from collections.abc import Callable, Container, Generator, ItemsView, Iterator,
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, TypeAlias, TypeVar, overload
+from typing import Any, Final, Literal, Self, TypeAlias, TypeVar, overload
 
+from ostraka._cache.states import Freshness, Progress, Service
 from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.watching import RETRY_PAUSE_S
 from ostraka._client.lifecycle import DENIALS, LifeCycle, Watching
@@ -51,6 +52,8 @@ Default = TypeVar("Default")
 Track: TypeAlias = Callable[[KeyValue, KeyValue | None], KeyValue]
 """Returns the object to store for an entry, given the one that it replaces. A typed cache adds its values."""
 
+_SUPERSEDED: Final = Service.SET_ASIDE, Service.INHERITED, Service.OUTDATED
+
 _logger: Final = logging.getLogger("ostraka")
 mirrors: Final[set[weakref.ref[Mirror]]] = set()
 """The copies of all caches of this process. Unlike a WeakSet, this set can be copied while other threads change it."""
@@ -60,25 +63,7 @@ class Mirror:
     """Holds the keys of a cache, and updates them on the client's event loop. Other threads read under `lock`.
 
     A mirror is one *copy* of the keys. It is bound to one *core*, which has a client's connections on one event loop.
-    It can stop serving its cache for these reasons:
-
-    - It is *closed*, together with its cache, its client or its event loop. It keeps its last state.
-    - It is *set aside*, while the test kit points the client to another cluster by giving it another core.
-    - It is *outdated*, because a test has closed the cache and the test kit has reopened it for the next test.
-    - The process was forked, and the copy's core belongs to the parent.
-
-    `is_superseded` is true in the last three cases. The last two are permanent, so `must_be_replaced` is true as well.
-
-    While it serves its cache, it is in one of these states:
-
-        State         Condition                                   Ends when
-        first load    `cursor` is None                            `_load` has read all keys
-        reloading     `_is_reloading`, after the feed has failed  `_load` has read all keys
-        catching up   `_resolved_interruptions < _interruptions`  a `sync` succeeds, or the feed fails
-        current       none of the above                           the feed is interrupted, or fails
-
-    Interruptions are counted because another one can occur during a load or a `sync`. Each of those resolves only the
-    interruptions that it had counted beforehand, so the copy then continues to catch up.
+    `_cache/states.py` describes its states.
     """
 
     def __init__(
@@ -89,9 +74,9 @@ class Mirror:
         self.entries: dict[bytes, KeyValue] = {}
         self.cursor: Cursor | None = None
         """The position of `entries`, or None before they are loaded."""
-        self._is_closed = False
-        self.is_outdated = False
-        """Whether the test kit has undone the closing of this copy. A copy cannot restart, so a new one is loaded."""
+        self._progress = Progress()
+        self._end: Literal[Service.CLOSED, Service.OUTDATED] | None = None
+        """The copy's state once it has been closed."""
         self.denial: OstrakaError | None = None
         """The error with which access control has rejected the latest attempt to update the cache."""
 
@@ -104,22 +89,18 @@ class Mirror:
         self._failure: OstrakaError | None = None
         """The error that has caused the latest attempt to load the keys."""
         self._feed = watching.feed(request, timeout, self.name)
-        self._is_reloading = False
-        """Whether the entries no longer get changes, and wait for the next load."""
         self._life = LifeCycle(
             self.name, watching, self._follow, prepare_retry=self._prepare_reload, release=self._release
         )
         self._applying: Sequence[Batch | InitialPage] = ()
         """The batches that are being applied. If the process forks meanwhile, the child applies them again."""
 
-        self._interruptions = 0
-        """The number of times that the updates were interrupted."""
-        self._resolved_interruptions = 0
-        """The number of those interruptions after which the entries have caught up."""
         self._catching_up: asyncio.Task[None] | None = None
         self._has_response = False
         """Whether the cluster has responded to a load."""
         self._was_forked = False
+        self._was_inherited = False
+        """Whether the copy replaces one of the parent of this process."""
         self._has_warned = False
         """Whether a lookup outside the cached range has been logged."""
 
@@ -138,33 +119,37 @@ class Mirror:
         return self._watching.caller
 
     @property
+    def service(self) -> Service:
+        """Whether the copy serves its cache, or the reason why it does not."""
+        if self._end is not None:
+            return self._end
+        if self._watching.successor is None:
+            return Service.ACTIVE
+        return Service.INHERITED if self._was_forked else Service.SET_ASIDE
+
+    def mark_closed(self) -> None:
+        """Record that the copy is no longer updated. Any thread may call this."""
+        if self._end is None:
+            announce(self, Mirror._mark_outdated)  # The test kit reopens a cache that a test has closed.
+            self._end = Service.CLOSED
+
+    def _mark_outdated(self) -> None:
+        self._end = Service.OUTDATED
+
+    @property
     def is_closed(self) -> bool:
-        """Whether the copy is no longer updated, because it, its client or its event loop was closed."""
-        return self._is_closed
-
-    @is_closed.setter
-    def is_closed(self, is_closed: bool) -> None:
-        if not self._is_closed:
-            announce(self, Mirror._undo_close)  # The test kit reopens a cache that a test has closed.
-        self._is_closed = is_closed
-
-    def _undo_close(self) -> None:
-        self.is_outdated = True
+        """Whether the copy has been closed, even if the test kit has reopened its cache."""
+        return self._end is not None
 
     @property
     def is_superseded(self) -> bool:
-        """Whether the cache is open, but needs a new copy: this one is outdated, or its client has a new core."""
-        return self.is_outdated or (self._watching.successor is not None and not self._is_closed)
+        """Whether the cache is open, but needs another copy."""
+        return self.service in _SUPERSEDED
 
     @property
     def must_be_replaced(self) -> bool:
-        """Whether the copy must be replaced permanently, because it is outdated or was inherited through a fork."""
-        return self.is_outdated or (self._was_forked and self.is_superseded)
-
-    @property
-    def is_set_aside(self) -> bool:
-        """Whether the copy is unused only for as long as its client has another core."""
-        return self.is_superseded and not self.must_be_replaced
+        """Whether the copy is superseded permanently."""
+        return self.service in (Service.INHERITED, Service.OUTDATED)
 
     @property
     def has_lost_its_loop(self) -> bool:
@@ -174,16 +159,10 @@ class Mirror:
         return self._life.has_ended or not self._watching.caller.is_active
 
     @property
-    def _is_loading(self) -> bool:
-        return self.cursor is None or self._is_reloading
-
-    @property
     def is_current(self) -> bool:
         """Whether the entries follow the cluster's changes, as far as the client knows."""
-        has_stopped = self.is_closed or self.is_superseded or self.has_lost_its_loop
-        if has_stopped or self._is_loading:
-            return False
-        return self._resolved_interruptions == self._interruptions
+        is_updated = self.service is Service.ACTIVE and not self.has_lost_its_loop
+        return is_updated and self._progress.state is Freshness.CURRENT
 
     def replacement(self) -> Cache:
         """Return a cache of the same keys for the client's new connections. `resume` starts it.
@@ -199,10 +178,12 @@ class Mirror:
         )
         new_mirror = cache._mirror
         if self._was_forked:
+            new_mirror._was_inherited = True
             new_mirror.entries = self.entries
             new_mirror.cursor = self.cursor
             new_mirror.denial = self.denial
-            new_mirror._is_reloading = True
+            if self.cursor is not None:
+                new_mirror._progress.inherit()
         return cache
 
     async def resume(self, owner: Cache) -> None:
@@ -212,6 +193,8 @@ class Mirror:
         """
         if self.cursor is None:
             await owner  # No entries were inherited, so this is an ordinary first load.
+            if not self._was_inherited:
+                return
         elif not self._life.has_begun:
             close_when_dropped(owner, self.close)
             self._life.mark_started()  # The inherited keys are readable, so a failure is only an interruption.
@@ -219,7 +202,7 @@ class Mirror:
         began = self._watching.clock.now()
 
         def has_reload_ended() -> bool:
-            return self.is_closed or not self._is_reloading or self._interruptions > 0
+            return self.is_closed or self._progress.is_following or self._progress.interruptions > 0
 
         # A silent cluster delays the reader only briefly. One that has responded gets the whole timeout.
         has_ended = await self._life.wait_until(has_reload_ended, began + INHERITED_WAIT_S)
@@ -290,7 +273,7 @@ class Mirror:
         reader = self._watching.feed(self._request, limit_s, self.name)  # It only reads a position, and never starts.
         try:
             goal = await reader.current_position()
-            interruptions = self._interruptions  # Reaching the goal makes up only for these interruptions.
+            interruptions = self._progress.interruptions  # Reaching the goal makes up only for these interruptions.
             has_reached_goal = partial(self._has_reached, goal, reader.cluster, tolerated)
             if not await self._life.wait_until(has_reached_goal, deadline):
                 why = f"{self.name} did not catch up with the cluster within {limit_s:g} s"
@@ -299,23 +282,23 @@ class Mirror:
             if self.is_current:  # The feed has not noticed this outage yet.
                 self._on_interruption()
             raise
-        self._resolved_interruptions = max(self._resolved_interruptions, interruptions)
+        self._progress.catch_up(interruptions)
 
     def close(self) -> None:
         """Stop following the changes."""
-        self.is_closed = True
+        self.mark_closed()
         self._life.stop()
 
     def _release(self) -> None:
         """Clean up after the attempts to update the copy have ended."""
         if self._watching.successor is None:  # Otherwise the next read continues with the successor.
-            self.is_closed = True
+            self.mark_closed()
         if self._catching_up is not None:
             self._catching_up.cancel()
 
     def _on_interruption(self) -> None:
         """Record that the entries may have fallen behind, and start to catch up."""
-        self._interruptions += 1
+        self._progress.interrupt()
         if not self._life.has_ended and (self._catching_up is None or self._catching_up.done()):
             self._catching_up = self._watching.background.start(self._catch_up())
         self._life.notify()
@@ -325,7 +308,7 @@ class Mirror:
 
         A successful request alone would not show that the backlog has been applied.
         """
-        while not (self.is_current or self._is_loading or self._watching.caller.is_closed):
+        while self._progress.is_following and not (self.is_current or self._watching.caller.is_closed):
             with suppress(OstrakaError):
                 await self.sync(None)
             if not self.is_current:
@@ -341,7 +324,7 @@ class Mirror:
     def _has_reached(self, goal: Cursor, cluster: int, tolerated: OstrakaError | None) -> bool:
         """Return whether the entries have reached a position of this cluster. If not, make the feed catch up."""
         self._check_open(tolerated)
-        if self.cursor is None or self._is_reloading or cluster != self._feed.cluster:
+        if self.cursor is None or not self._progress.is_following or cluster != self._feed.cluster:
             return False
         if self.cursor.has_reached(goal):
             return True
@@ -362,7 +345,7 @@ class Mirror:
 
     async def _load(self, feed: Feed) -> None:
         """Read all keys, and then replace the entries in one step."""
-        interruptions = self._interruptions
+        interruptions = self._progress.interruptions
         cursor = await feed.start()
         self._has_response = True
         entries = await self._read_all(feed)
@@ -370,11 +353,8 @@ class Mirror:
         self._feed = feed
         self.entries = entries
         self.cursor = cursor
-        self._is_reloading = False
         self.denial = None
-
-        # The load makes up only for the interruptions that preceded it.
-        self._resolved_interruptions = max(self._resolved_interruptions, interruptions)
+        self._progress.load(interruptions)
         if not self.is_current:
             self._on_interruption()
         self._life.mark_started()
@@ -398,8 +378,7 @@ class Mirror:
         self._failure = error.again()
         if isinstance(error, DENIALS):
             self.denial = error.again()
-        self._is_reloading = True
-        self._interruptions += 1
+        self._progress.fail()
         return True
 
     def _apply_batches(self, batches: Sequence[Batch | InitialPage]) -> None:
@@ -544,7 +523,7 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
     @property
     def closed(self) -> bool:
         """Whether the cache or its client was closed. The cache then keeps its last state."""
-        return self._mirror.is_closed and not self._mirror.is_outdated
+        return self._mirror.service is Service.CLOSED
 
     def _loaded(self) -> Mirror:
         """Return the copy to read, or raise the reason why it is not readable."""
@@ -568,7 +547,7 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
 
     def _replace_superseded_mirror(self) -> None:
         """Replace a superseded copy. Only the blocking cache can do that during a read, so it overrides this."""
-        if self._mirror.is_outdated:
+        if self._mirror.service is Service.OUTDATED:
             raise ClientClosed("the cache was closed during an earlier test: `await` it again")
         raise ClientClosed("the cache was loaded before the process was forked: `await` it again in the child")
 
@@ -685,11 +664,11 @@ class Cache(CacheView):
             return mirror
 
         # A closed cache gets no new copy. Neither does one that is set aside while its client visits another cluster.
-        if self._is_closed or (self._mirror.is_set_aside and self._mirror.has_started):
+        if self._is_closed or (self._mirror.service is Service.SET_ASIDE and self._mirror.has_started):
             return self._mirror
 
         self._forget_closed_loops()
-        if self._mirror.is_outdated:
+        if self._mirror.service is Service.OUTDATED:
             mirror = self._new_mirror(watching)
         elif self._mirror._watching is watching:  # The newest copy already uses the core of this loop.
             mirror = self._mirror

@@ -329,10 +329,10 @@ class Cache(cache.CacheView):
         except ClientClosed:
             if inner._mirror.cursor is None:
                 raise
-            inner._mirror.is_closed = True  # Like any cache of a closed client, it keeps its last state.
+            inner._mirror.mark_closed()  # Like any cache of a closed client, it keeps its last state.
         self._mirror = inner._mirror
 
     def close(self) -> None:
         """Stop updating the cache. It stays readable. Closing a closed cache has no effect."""
-        self._mirror.is_closed = True
+        self._mirror.mark_closed()
         self._portal.start(self._inner.close())
