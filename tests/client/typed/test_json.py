@@ -19,6 +19,7 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, SecretStr, field
 from pydantic.alias_generators import to_camel
 
 from ostraka import InvalidValue, Permanent
+from ostraka._typed.codec import Codec
 from tests.client.typed.views import read, typed
 
 Content = TypeVar("Content")
@@ -270,3 +271,22 @@ def test_a_missing_or_old_pydantic_is_reported_with_the_extra(monkeypatch, versi
 
     with pytest.raises(ImportError, match=r"pip install 'ostraka\[pydantic\]'"):
         typed(Literal["a"])
+
+
+@pytest.mark.parametrize(
+    ("kind", "data", "rule"),
+    [
+        (str, b"EUR", "a string in double quotes"),
+        (str, b"NO", "a string in double quotes"),
+        (Literal["EUR", "USD"], b"'EUR'", "a string in double quotes"),
+        (bool, b"True", "a boolean as true or false"),
+        (bool, b"off", "a boolean as true or false"),
+        (int | None, b"None", "None as null"),
+        (int, b"three", None),
+        (int, b"True", None),
+    ],
+)
+def test_the_error_for_text_that_is_not_json_says_how_json_spells_it(kind, data, rule):
+    with pytest.raises(InvalidValue, match=rule or r"Invalid JSON: [^(]*$") as raised:
+        Codec(kind, None).decode(data, b"key")
+    assert kind is not str or data.decode() not in str(raised.value)

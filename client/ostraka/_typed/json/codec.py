@@ -58,10 +58,13 @@ class JsonCodec(Generic[Value]):
 
     def decode(self, data: bytes) -> Value:
         """Parse and validate JSON. Raises ValueError, whose message omits the data because it may be a secret."""
+        data = data.removeprefix(BYTE_ORDER_MARK)
         try:
-            value = self._adapter.validate_json(data.removeprefix(BYTE_ORDER_MARK), by_alias=True, by_name=True)
+            value = self._adapter.validate_json(data, by_alias=True, by_name=True)
         except ValidationError as error:
-            raise ValueError(messages.of_validation(error)) from None
+            is_json = error.errors()[0]["type"] != "json_invalid"
+            hint = "" if is_json else self._spelling_hint(data)
+            raise ValueError(messages.of_validation(error) + hint) from None
 
         if self._layouts.may_have_copies:
             self._layouts.drop_copies(value)
@@ -83,6 +86,14 @@ class JsonCodec(Generic[Value]):
             if not (_has_factory_default(stored, change.path) and _has_factory_default(expected, change.path)):
                 return False
         return True
+
+    def _spelling_hint(self, data: bytes) -> str:
+        """Return a remark on how JSON spells a text that is not JSON, if the type would accept that spelling."""
+        for respelled, rule in messages.respellings(data):
+            with suppress(Exception):  # Validators can raise anything.
+                self._adapter.validate_json(respelled, strict=True)
+                return f" ({rule})"
+        return ""
 
     def _round_trip(self, value: Value) -> _RoundTrip:
         """Encode a value and decode it again, with the JSON keys that preserve most of it."""

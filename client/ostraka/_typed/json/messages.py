@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Set
 from typing import Final
 
 from pydantic import ValidationError
-from pydantic_core import ErrorDetails, PydanticSerializationError
+from pydantic_core import ErrorDetails, PydanticSerializationError, to_json
 
 from ostraka._typed.json.differences import Difference, Path, have_same_class
 
@@ -36,6 +36,20 @@ def of_validation(error: ValidationError) -> str:
     errors = error.errors()
     shown = [located(details["loc"], _redacted(details)) for details in errors[:PROBLEMS_SHOWN_MAX]]
     return _listed(shown, len(errors))
+
+
+def respellings(data: bytes) -> Iterator[tuple[bytes, str]]:
+    """Yield the JSON that somebody who typed this text may have meant, each with the rule for spelling it."""
+    text = data.decode(errors="replace").strip()
+    word = text.lower()
+    if word in ("true", "yes", "on", "false", "no", "off"):
+        boolean = b"true" if word in ("true", "yes", "on") else b"false"
+        yield boolean, "JSON spells a boolean as true or false, in lowercase"
+    if word in ("none", "null"):
+        yield b"null", "JSON spells None as null, in lowercase"
+    if not text.startswith(("{", "[", '"')):
+        rule = """JSON puts a string in double quotes, which a shell needs quoted too: '"text"'"""
+        yield to_json(text.strip("'")), rule
 
 
 def of_serialization(error: PydanticSerializationError) -> str:
