@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
 from ostraka._blocking.generated.recipes import BarrierMethods, PermitMethods, ReadWriteLockMethods, RegistrationMethods
 from ostraka._blocking.locks import BaseLock
 from ostraka._blocking.loop_thread import Portal, called_here
+from ostraka._codec import Duration
+from ostraka.errors import ClientClosed
 from ostraka.recipes import permit, registration, rwlock, semaphore
 
 __all__ = ["Barrier", "Permit", "ReadWriteLock", "Registration", "Semaphore"]
@@ -154,3 +158,27 @@ class Registration(RegistrationMethods):
         """Whether another registration or a put has replaced the key. It is written again when it becomes free."""
         with called_here():
             return self._inner.taken
+
+    def close_on_sigterm(self, timeout: Duration = 2.0) -> None:
+        """On SIGTERM, close the registration, and then run the signal's previous handler. Available since 0.9.
+
+        A server is then no longer listed when it begins to drain its requests. Call this after the server has installed
+        its own handler. Without a previous handler, the signal ends the process as usual. Python handles signals only
+        on the main thread, so on any other thread this logs a warning and has no effect.
+
+        Args:
+            timeout: The longest delay of the previous handler in seconds. During an outage, the key expires instead.
+
+        Raises:
+            RuntimeError: The registration is closed, or has not started.
+        """
+
+        def close_and_call(seconds: float, on_done: Callable[[], None]) -> None:
+            try:
+                with suppress(ClientClosed):
+                    self._portal.run(self._inner._close_within(seconds))
+            finally:
+                on_done()
+
+        self._inner._check_started()
+        self._inner._on_sigterm(close_and_call, timeout)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import warnings
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
@@ -14,16 +15,18 @@ from typing import Any, Final, Self
 from ostraka._calls.failover import LONG_OVERDUE_S
 from ostraka._client.base import HasCore, core_of
 from ostraka._client.lifecycle import DENIALS, OUTAGES, LifeCycle
-from ostraka._codec import Bytes, Duration, as_bytes, ttl_of
+from ostraka._codec import Bytes, Duration, as_bytes, seconds_of, ttl_of
 from ostraka._leases.held import HeldLease
 from ostraka._leases.lease import releasing
 from ostraka._leases.validity import RENEW_AFTER_SHARE
 from ostraka._shared.announcements import announce
 from ostraka._shared.background import shielded
 from ostraka._shared.key_ranges import next_key
-from ostraka._shared.waiting import Backoff
+from ostraka._shared.waiting import Backoff, within
 from ostraka.clock import Interrupt, interruptible
 from ostraka.errors import ClientClosed, OstrakaError, PermissionDenied, QuotaExceeded, TooLarge, Unauthenticated
+from ostraka.recipes.queue.worker_signals import Cleanup, before_sigterm
+from ostraka.transport import process
 from ostraka.txn import Delete, Get, Put, Range, Txn, exists, lease, mod_revision
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.watch_pb2 import WatchRequest
@@ -126,6 +129,8 @@ class Registration:
         """Whether the key may have been written, even if no put has been confirmed."""
         self._keeps_alive: object = None
         """An object that must not be garbage collected while the registration runs."""
+        self._withdraw_cleanup: Callable[[], None] | None = None
+        """Undoes `close_on_sigterm`."""
         self._warns_if_dropped = True
 
     def __del__(self) -> None:
@@ -182,9 +187,7 @@ class Registration:
         """
         core = self._core
         deadline = core.deadline(timeout)
-        self._check_open()
-        if self._state is _State.NEW:
-            raise RuntimeError(f"{self._name} has not started: await it, or use it in `async with`")
+        self._check_started()
         core.caller.bind_loop()
 
         previous = self._value
@@ -228,6 +231,75 @@ class Registration:
         if self._has_sent_put:  # Otherwise the key cannot exist, and only a lease may remain.
             await shielded(removal)
 
+    def close_on_sigterm(self, timeout: Duration = 2.0) -> None:
+        """On SIGTERM, close the registration, and then run the signal's previous handler. Available since 0.9.
+
+        A server is then no longer listed when it begins to drain its requests. Call this after the server has installed
+        its own handler. Without a previous handler, the signal ends the process as usual. Python handles signals only
+        on the main thread, so on any other thread this logs a warning and has no effect.
+
+        Args:
+            timeout: The longest delay of the previous handler in seconds. During an outage, the key expires instead.
+
+        Raises:
+            RuntimeError: The registration is closed, or has not started.
+        """
+        self._check_started()
+        loop = self._core.caller.bind_loop()
+
+        def close_and_call(seconds: float, on_done: Callable[[], None]) -> None:
+            closing = self._core.watching.callbacks.start(self._close_within(seconds))
+            closing.add_done_callback(lambda _: on_done())
+
+        def begin(seconds: float, on_done: Callable[[], None]) -> None:
+            if loop.is_running():
+                loop.call_soon_threadsafe(close_and_call, seconds, on_done)
+            else:
+                on_done()
+
+        self._on_sigterm(begin, timeout)
+
+    # -- SIGTERM
+
+    def _on_sigterm(self, begin: Callable[[float, Callable[[], None]], None], timeout: Duration) -> None:
+        """Let SIGTERM call the function `begin` of a `Cleanup`, until the registration ends."""
+        timeout_s = seconds_of(timeout)
+        if not 0 < timeout_s < math.inf:
+            raise ValueError(f"timeout must be positive and finite; got {timeout_s}")
+
+        def begin_unless_closed(seconds: float, on_done: Callable[[], None]) -> None:
+            process.check_fork()
+            if self._core.caller.is_closed:  # In a forked process, the key belongs to the parent.
+                on_done()
+            else:
+                begin(seconds, on_done)
+
+        self._forget_sigterm()
+        self._withdraw_cleanup = before_sigterm(Cleanup(begin_unless_closed, timeout_s))
+        if self._withdraw_cleanup is None:
+            _logger.warning(
+                "%s will not be closed on SIGTERM, because this is not the main thread, or because the signal is "
+                "ignored or handled outside Python: call close() at shutdown instead",
+                self._name,
+            )
+
+    def _forget_sigterm(self) -> None:
+        withdraw = self._withdraw_cleanup
+        self._withdraw_cleanup = None
+        if withdraw is not None:
+            withdraw()
+
+    async def _close_within(self, seconds: float) -> None:
+        """Close the registration, and log a failure. The key's removal continues after the time has passed."""
+        clock = self._core.clock
+        try:
+            has_ended = await within(clock, clock.now() + max(seconds, 0), self.close())
+        except OstrakaError as error:
+            _logger.warning("%s could not delete its key, which will expire: %s", self._name, error)
+            return
+        if not has_ended:
+            _logger.warning("%s could not delete its key in time, so the key will expire", self._name)
+
     # -- starting and stopping
 
     async def _start(self, keeps_alive: object = None) -> None:
@@ -269,6 +341,7 @@ class Registration:
 
     def _release(self) -> None:
         self._keeps_alive = None
+        self._forget_sigterm()
 
     @contextmanager
     def _leaving_block(self, error: BaseException | None) -> Iterator[None]:
@@ -284,6 +357,11 @@ class Registration:
         self._core.leasing.check_open()
         if self._state is _State.CLOSED:
             raise RuntimeError(f"{self._name} is closed: call register() again")
+
+    def _check_started(self) -> None:
+        self._check_open()
+        if self._state is _State.NEW:
+            raise RuntimeError(f"{self._name} has not started: await it, or use it in `async with`")
 
     def _change_state(self, state: _State) -> None:
         """Change the state, and report the change."""
