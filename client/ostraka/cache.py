@@ -1,423 +1,36 @@
-"""A local copy of a key range, which a watch keeps up to date.
-
-Rule 1. The copy changes by whole revisions of a shard, and a reload replaces it in one step. No reader on any thread
-sees a part of either.
-Rule 2. The copy stays readable during an outage and during a reload. It is not readable from a denial until the next
-successful reload, because its user may no longer see the keys.
-Rule 3. After any interruption, the copy counts as current only once it has reached a position that was read later.
-Rule 4. Only closing the cache or its client ends the attempts to update it. `_client/lifecycle.py` runs them.
-Rule 5. The copy is not readable before its first load, because it would report existing keys as missing.
-Rule 6. Each event loop that awaits an asyncio cache has a copy of its own. Other code reads the newest copy.
-"""
+"""A local copy of a key range, which a watch keeps up to date. `_cache/DESIGN.md` lists the invariants."""
 
 from __future__ import annotations
 
-import _thread
 import asyncio
 import logging
+import os
 import weakref
-from collections.abc import Callable, Container, Generator, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
+from collections.abc import Callable, Container, Generator, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Literal, Self, TypeAlias, TypeVar, overload
+from typing import Any, Final, Self, TypeVar, overload
 
-from ostraka._cache.states import Freshness, Progress, Service
-from ostraka._calls.caller import ClusterCaller
-from ostraka._calls.watching import RETRY_PAUSE_S
-from ostraka._client.lifecycle import DENIALS, LifeCycle, Watching
+from ostraka._cache.file import resolved
+from ostraka._cache.mirror import CacheSpec, Mirror
+from ostraka._cache.saved import Track
+from ostraka._cache.states import Service
+from ostraka._client.lifecycle import Watching
 from ostraka._client.watch_support import close_when_dropped
-from ostraka._codec import Bytes, Duration, as_bytes, key_value, seconds_of
-from ostraka._feed.cursor import Cursor
-from ostraka._feed.feed import Batch, Feed, InitialPage
-from ostraka._shared.announcements import announce, announce_assignment
-from ostraka._shared.key_ranges import END_OF_KEYS
-from ostraka.errors import ClientClosed, OstrakaError, Retryable
+from ostraka._codec import Bytes, Duration, as_bytes
+from ostraka._shared.announcements import announce_assignment
+from ostraka.errors import ClientClosed, OstrakaError
 from ostraka.position import Position
 from ostraka.transport import process
-from ostraka.v1.watch_pb2 import Event, WatchRequest
+from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka.values import KeyValue
-from ostraka.watches import describe_keys
 
 __all__ = ["Cache"]
 
-INHERITED_WAIT_S: Final = 1.0
-"""The time for which a forked process waits for the cluster to respond, before it reads the inherited keys."""
-
-READER_WAIT_S: Final = 0.05
-"""The time after which the event loop updates a copy of the entries instead of waiting for a reader. That reader may be
-running a finalizer or signal handler that is waiting for the loop."""
-
 Default = TypeVar("Default")
-Track: TypeAlias = Callable[[KeyValue, KeyValue | None], KeyValue]
-"""Returns the object to store for an entry, given the one that it replaces. A typed cache adds its values."""
-
-_SUPERSEDED: Final = Service.SET_ASIDE, Service.INHERITED, Service.OUTDATED
 
 _logger: Final = logging.getLogger("ostraka")
-mirrors: Final[set[weakref.ref[Mirror]]] = set()
-"""The copies of all caches of this process. Unlike a WeakSet, this set can be copied while other threads change it."""
-
-
-class Mirror:
-    """Holds the keys of a cache, and updates them on the client's event loop. Other threads read under `lock`.
-
-    A mirror is one *copy* of the keys. It is bound to one *core*, which has a client's connections on one event loop.
-    `_cache/states.py` describes its states.
-    """
-
-    def __init__(
-        self, watching: Watching, request: WatchRequest, timeout: float, *, in_background: bool, track: Track | None
-    ) -> None:
-        self.name = f"the cache of {describe_keys(request)}"
-        self.lock = _thread.RLock()  # A signal handler can read the cache on a thread that is already reading it.
-        self.entries: dict[bytes, KeyValue] = {}
-        self.cursor: Cursor | None = None
-        """The position of `entries`, or None before they are loaded."""
-        self._progress = Progress()
-        self._end: Literal[Service.CLOSED, Service.OUTDATED] | None = None
-        """The copy's state once it has been closed."""
-        self.denial: OstrakaError | None = None
-        """The error with which access control has rejected the latest attempt to update the cache."""
-
-        self._watching = watching
-        self._request = request
-        self._timeout = timeout
-        self._track = track
-        self._in_background = in_background
-        """Whether the first load is treated like a reload, for which nothing waits and which is retried."""
-        self._failure: OstrakaError | None = None
-        """The error that has caused the latest attempt to load the keys."""
-        self._feed = watching.feed(request, timeout, self.name)
-        self._life = LifeCycle(
-            self.name, watching, self._follow, prepare_retry=self._prepare_reload, release=self._release
-        )
-        self._applying: Sequence[Batch | InitialPage] = ()
-        """The batches that are being applied. If the process forks meanwhile, the child applies them again."""
-
-        self._catching_up: asyncio.Task[None] | None = None
-        self._has_response = False
-        """Whether the cluster has responded to a load."""
-        self._was_forked = False
-        self._was_inherited = False
-        """Whether the copy replaces one of the parent of this process."""
-        self._has_warned = False
-        """Whether a lookup outside the cached range has been logged."""
-
-        process.restart_after_fork(self)
-        mirrors.add(weakref.ref(self, mirrors.discard))
-
-    def _restart_in_child(self) -> None:
-        self.lock = _thread.RLock()  # Another thread may have held it.
-        # The fork may have interrupted the loop thread in the middle of a revision.
-        self._apply_batches(self._applying)
-        self._was_forked = True
-
-    @property
-    def caller(self) -> ClusterCaller:
-        """The object that sends this copy's requests."""
-        return self._watching.caller
-
-    @property
-    def service(self) -> Service:
-        """Whether the copy serves its cache, or the reason why it does not."""
-        if self._end is not None:
-            return self._end
-        if self._watching.successor is None:
-            return Service.ACTIVE
-        return Service.INHERITED if self._was_forked else Service.SET_ASIDE
-
-    def mark_closed(self) -> None:
-        """Record that the copy is no longer updated. Any thread may call this."""
-        if self._end is None:
-            announce(self, Mirror._mark_outdated)  # The test kit reopens a cache that a test has closed.
-            self._end = Service.CLOSED
-
-    def _mark_outdated(self) -> None:
-        self._end = Service.OUTDATED
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether the copy has been closed, even if the test kit has reopened its cache."""
-        return self._end is not None
-
-    @property
-    def is_superseded(self) -> bool:
-        """Whether the cache is open, but needs another copy."""
-        return self.service in _SUPERSEDED
-
-    @property
-    def must_be_replaced(self) -> bool:
-        """Whether the copy is superseded permanently."""
-        return self.service in (Service.INHERITED, Service.OUTDATED)
-
-    @property
-    def has_lost_its_loop(self) -> bool:
-        """Whether the copy is no longer updated, because its event loop has ended or its client has been closed."""
-        if self.is_superseded or not (self.has_started and self._life.has_begun):
-            return False
-        return self._life.has_ended or not self._watching.caller.is_active
-
-    @property
-    def is_current(self) -> bool:
-        """Whether the entries follow the cluster's changes, as far as the client knows."""
-        is_updated = self.service is Service.ACTIVE and not self.has_lost_its_loop
-        return is_updated and self._progress.state is Freshness.CURRENT
-
-    def replacement(self) -> Cache:
-        """Return a cache of the same keys for the client's new connections. `resume` starts it.
-
-        After a fork it has the inherited entries. Otherwise it starts empty, because they may be another cluster's.
-        """
-        watching = self._watching
-        while watching.successor is not None:
-            watching = watching.successor
-
-        cache = Cache(
-            lambda: watching, self._request, self._timeout, in_background=self._in_background, track=self._track
-        )
-        new_mirror = cache._mirror
-        if self._was_forked:
-            new_mirror._was_inherited = True
-            new_mirror.entries = self.entries
-            new_mirror.cursor = self.cursor
-            new_mirror.denial = self.denial
-            if self.cursor is not None:
-                new_mirror._progress.inherit()
-        return cache
-
-    async def resume(self, owner: Cache) -> None:
-        """Reload inherited entries in the background, and wait for that unless the cluster is unavailable.
-
-        `owner` is the cache of this copy, as `replacement` has returned it.
-        """
-        if self.cursor is None:
-            await owner  # No entries were inherited, so this is an ordinary first load.
-            if not self._was_inherited:
-                return
-        elif not self._life.has_begun:
-            close_when_dropped(owner, self.close)
-            self._life.mark_started()  # The inherited keys are readable, so a failure is only an interruption.
-            self._life.start_in_background()
-        began = self._watching.clock.now()
-
-        def has_reload_ended() -> bool:
-            return self.is_closed or self._progress.is_following or self._progress.interruptions > 0
-
-        # A silent cluster delays the reader only briefly. One that has responded gets the whole timeout.
-        has_ended = await self._life.wait_until(has_reload_ended, began + INHERITED_WAIT_S)
-        if not has_ended and self._has_response:
-            await self._life.wait_until(has_reload_ended, began + self._timeout)
-
-    async def start(self) -> None:
-        """Load the keys, unless they are loaded, and follow their changes from then on."""
-        if self._in_background and not self.is_closed:
-            self._life.start_in_background()
-            return
-        if self.cursor is None and not self.is_closed:
-            await self._life.start()
-        self.check_loaded()
-
-    @property
-    def has_started(self) -> bool:
-        """Whether the keys are loaded, or are being loaded in the background."""
-        return self.cursor is not None or (self._in_background and self._life.has_begun)
-
-    def check_started(self) -> None:
-        """Raise RuntimeError unless the cache has started."""
-        if not self.has_started:
-            raise RuntimeError("the cache is not loaded yet: use `await client.cache(...)` or `async with`")
-
-    def warn_if_outside(self, key: bytes) -> None:
-        """Log one warning if a lookup asks for a key that the cache can never contain, such as one without a prefix."""
-        start = self._request.key
-        end = self._request.range_end
-        if not end:
-            is_inside = key == start
-        elif end == END_OF_KEYS:
-            is_inside = start <= key
-        else:
-            is_inside = start <= key < end
-
-        if not is_inside and not self._has_warned:
-            self._has_warned = True
-            _logger.warning(
-                "%s can never contain the key %.100r: look up whole keys, with their prefix", self.name, key
-            )
-
-    def check_loaded(self) -> None:
-        """Raise the reason why the keys have not been loaded yet, if they have not."""
-        if self.cursor is not None:
-            return
-        if self.is_closed:
-            raise ClientClosed(f"{self.name} was closed before it was loaded")
-        failure = self._failure
-        if failure is not None:
-            raise type(failure)(f"{self.name} is not loaded yet: {failure.why}", detail=failure.detail)
-        raise Retryable(f"{self.name} is not loaded yet; `sync()` waits for that")
-
-    async def sync(self, timeout: Duration | None) -> None:
-        """Wait until the entries include every write that has been acknowledged."""
-        timeout = seconds_of(timeout)
-        if timeout is not None and not timeout > 0:
-            raise ValueError(f"timeout must be positive; got {timeout}")
-
-        # Access may have been granted since an earlier denial, so only a new denial is raised.
-        tolerated = self.denial
-        self._check_open(tolerated)
-        if tolerated is not None:
-            self._life.retry_now()
-
-        limit_s = self._timeout if timeout is None else timeout
-        deadline = self._watching.clock.now() + limit_s
-        reader = self._watching.feed(self._request, limit_s, self.name)  # It only reads a position, and never starts.
-        try:
-            goal = await reader.current_position()
-            interruptions = self._progress.interruptions  # Reaching the goal makes up only for these interruptions.
-            has_reached_goal = partial(self._has_reached, goal, reader.cluster, tolerated)
-            if not await self._life.wait_until(has_reached_goal, deadline):
-                why = f"{self.name} did not catch up with the cluster within {limit_s:g} s"
-                raise self._watching.caller.timed_out(why)
-        except Retryable:
-            if self.is_current:  # The feed has not noticed this outage yet.
-                self._on_interruption()
-            raise
-        self._progress.catch_up(interruptions)
-
-    def close(self) -> None:
-        """Stop following the changes."""
-        self.mark_closed()
-        self._life.stop()
-
-    def _release(self) -> None:
-        """Clean up after the attempts to update the copy have ended."""
-        if self._watching.successor is None:  # Otherwise the next read continues with the successor.
-            self.mark_closed()
-        if self._catching_up is not None:
-            self._catching_up.cancel()
-
-    def _on_interruption(self) -> None:
-        """Record that the entries may have fallen behind, and start to catch up."""
-        self._progress.interrupt()
-        if not self._life.has_ended and (self._catching_up is None or self._catching_up.done()):
-            self._catching_up = self._watching.background.start(self._catch_up())
-        self._life.notify()
-
-    async def _catch_up(self) -> None:
-        """Repeat `sync` until the entries are current again, or until a reload takes over.
-
-        A successful request alone would not show that the backlog has been applied.
-        """
-        while self._progress.is_following and not (self.is_current or self._watching.caller.is_closed):
-            with suppress(OstrakaError):
-                await self.sync(None)
-            if not self.is_current:
-                await self._watching.caller.pause(self._watching.clock.now() + RETRY_PAUSE_S)
-
-    def _check_open(self, tolerated: OstrakaError | None) -> None:
-        """Raise an error if the copy is closed, or has a denial other than `tolerated`."""
-        if self.denial is not None and (self.denial is not tolerated or self.is_closed):
-            raise self.denial.again()
-        if self.is_closed:
-            raise ClientClosed(f"{self.name} is closed, so it is no longer updated")
-
-    def _has_reached(self, goal: Cursor, cluster: int, tolerated: OstrakaError | None) -> bool:
-        """Return whether the entries have reached a position of this cluster. If not, make the feed catch up."""
-        self._check_open(tolerated)
-        if self.cursor is None or not self._progress.is_following or cluster != self._feed.cluster:
-            return False
-        if self.cursor.has_reached(goal):
-            return True
-        self._feed.hurry(goal)
-        return False
-
-    async def _follow(self) -> None:
-        """Load the keys, and apply their changes until an error ends the feed."""
-        feed = self._watching.feed(self._request, self._timeout, self.name, self._on_interruption)
-        try:
-            await self._load(feed)
-            while True:
-                await feed.wait()
-                self._apply_batches(feed.take())
-                self._life.notify()
-        finally:
-            feed.close()
-
-    async def _load(self, feed: Feed) -> None:
-        """Read all keys, and then replace the entries in one step."""
-        interruptions = self._progress.interruptions
-        cursor = await feed.start()
-        self._has_response = True
-        entries = await self._read_all(feed)
-
-        self._feed = feed
-        self.entries = entries
-        self.cursor = cursor
-        self.denial = None
-        self._progress.load(interruptions)
-        if not self.is_current:
-            self._on_interruption()
-        self._life.mark_started()
-        self._life.mark_healthy()
-
-    async def _read_all(self, feed: Feed) -> dict[bytes, KeyValue]:
-        entries: dict[bytes, KeyValue] = {}
-        while True:
-            await feed.wait(self._watching.clock.now() + self._timeout)
-            pages = feed.take()
-            if not pages:
-                why = f"{self.name} could not be loaded: no response within {self._timeout:g} s"
-                raise self._watching.caller.timed_out(why)
-            for page in pages:
-                self._apply_events(page.events, entries, earlier=self.entries)
-                if isinstance(page, InitialPage) and page.is_last:
-                    return entries
-
-    def _prepare_reload(self, error: OstrakaError) -> bool:
-        """Record the error of an attempt. A cache continues after any error, so the result is always True."""
-        self._failure = error.again()
-        if isinstance(error, DENIALS):
-            self.denial = error.again()
-        self._progress.fail()
-        return True
-
-    def _apply_batches(self, batches: Sequence[Batch | InitialPage]) -> None:
-        """Apply batches, so that a reader sees either all or none of them."""
-        lock = self.lock  # A fork replaces the attribute.
-        is_locked = lock.acquire(timeout=READER_WAIT_S)
-        try:
-            self._applying = batches
-            # If a reader has not released the lock in time, it keeps the old dict, and the changes go to a new one.
-            entries = self.entries if is_locked else self.entries.copy()
-            cursor = self.cursor
-            for batch in batches:
-                assert isinstance(batch, Batch), "the initial state precedes all changes"
-                assert cursor is not None
-                self._apply_events(batch.events, entries, earlier=entries)
-                cursor = cursor.advanced(batch.start, batch.end, batch.through)
-            self.entries = entries
-            self.cursor = cursor
-            self._applying = ()
-        finally:
-            if is_locked:
-                lock.release()
-
-    def _apply_events(
-        self, events: Sequence[Event], entries: dict[bytes, KeyValue], earlier: Mapping[bytes, KeyValue]
-    ) -> None:
-        """Apply events to `entries`.
-
-        `earlier` has the entries that the events replace. It is `entries` itself, except during a load.
-        """
-        for event in events:
-            if event.kind == Event.DELETE:
-                entries.pop(event.kv.key, None)
-                continue
-
-            entry = key_value(event.kv)
-            if self._track is not None:
-                entry = self._track(entry, earlier.get(entry.key))
-            entries[entry.key] = entry
 
 
 class _KeyContainer(Container[Bytes]):
@@ -505,7 +118,7 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
     @property
     def position(self) -> Position:
         """The position that the cache has reached."""
-        cursor = self._loaded().cursor
+        cursor = self._loaded().position
         assert cursor is not None
         return Position(cursor.wire())
 
@@ -514,7 +127,8 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         """Whether the cache is following the cluster's changes, as far as the client knows. This never raises.
 
         It is false from the time that the client notices an outage or a denial until the cache has caught up, and also
-        during a load and after `close`. A current cache can still lag by milliseconds; `sync` gives a guarantee.
+        during a load, while it serves its fallback file, and after `close`. A current cache can still lag by
+        milliseconds; `sync` gives a guarantee.
         """
         with suppress(OstrakaError, RuntimeError):
             return self._loaded().is_current
@@ -530,7 +144,7 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         mirror = self._started_mirror()
 
         # Unlike an outage, a denial may never end, so the last state is not served.
-        denial = mirror.denial
+        denial = mirror.denials.latest
         if denial is not None:
             raise denial.again()
         mirror.check_loaded()
@@ -538,18 +152,7 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
 
     def _started_mirror(self) -> Mirror:
         """Return the caller's copy, which has started but may not be loaded yet."""
-        process.check_fork()
-        if self._mirror.is_superseded:
-            self._replace_superseded_mirror()
-        mirror = self._mirror
-        mirror.check_started()
-        return mirror
-
-    def _replace_superseded_mirror(self) -> None:
-        """Replace a superseded copy. Only the blocking cache can do that during a read, so it overrides this."""
-        if self._mirror.service is Service.OUTDATED:
-            raise ClientClosed("the cache was closed during an earlier test: `await` it again")
-        raise ClientClosed("the cache was loaded before the process was forked: `await` it again in the child")
+        raise NotImplementedError
 
 
 def entries_of(cache: CacheView) -> list[KeyValue]:
@@ -583,10 +186,12 @@ class Cache(CacheView):
         *,
         in_background: bool,
         track: Track | None = None,
+        fallback_file: str | os.PathLike[str] | None = None,
     ) -> None:
         """Create a cache. Applications use `Client.cache` instead."""
         self._current_watching = watching
-        self._new_mirror = partial(Mirror, request=request, timeout=timeout, in_background=in_background, track=track)
+        path = None if fallback_file is None else resolved(fallback_file)
+        self._new_mirror = partial(Mirror, CacheSpec(request, timeout, in_background, track, path))
         self._mirror = self._new_mirror(watching())
         """The newest copy, which code without a copy of its own reads."""
         self._mirrors: dict[asyncio.AbstractEventLoop | None, Mirror] = {}
@@ -601,7 +206,10 @@ class Cache(CacheView):
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
-        await self._start(self._own_mirror())
+        mirror = self._own_mirror()
+        await self._start(mirror)
+        if mirror.has_fallback:  # A read cannot wait, so this decides between the cluster and the file.
+            await mirror.settle()
         return self
 
     async def __aexit__(
@@ -623,6 +231,8 @@ class Cache(CacheView):
             mirror = self._own_mirror()
             if not mirror.has_started:
                 await self._start(mirror)
+                if mirror.has_fallback:
+                    mirror.begin_settling()
         await self._started_mirror().sync(timeout)
 
     async def close(self) -> None:
@@ -632,13 +242,45 @@ class Cache(CacheView):
         for mirror in {self._mirror, *self._mirrors.copy().values()}:
             mirror.close()
 
+        own = self._mirrors.get(asyncio.get_running_loop())
+        if own is not None:
+            await own.finish_saving()
+
     async def _start(self, mirror: Mirror) -> None:
         """Start a copy unless it is loaded, and make it the newest one."""
         if mirror.cursor is None:
-            if mirror not in self._finalizers:
-                self._finalizers[mirror] = close_when_dropped(self, mirror.close)
+            self._close_when_dropped(mirror)
             await mirror.start()
             self._mirror = mirror
+
+    def _close_when_dropped(self, mirror: Mirror) -> None:
+        if mirror not in self._finalizers:
+            self._finalizers[mirror] = close_when_dropped(self, mirror.close)
+
+    def _successor(self) -> Cache:
+        """Return a cache of the same keys for the client's new connections, to replace this superseded one.
+
+        After a fork it has the inherited entries, and reloads them. Otherwise it is empty and has not started, because
+        the entries may be another cluster's.
+        """
+        previous = self._mirror
+        spec = previous.spec
+        watching = previous.watching
+        while watching.successor is not None:
+            watching = watching.successor
+
+        cache = Cache(
+            lambda: watching,
+            spec.request,
+            spec.timeout,
+            in_background=spec.in_background,
+            track=spec.track,
+            fallback_file=spec.fallback_path,
+        )
+        if previous.was_forked:
+            cache._close_when_dropped(cache._mirror)
+            cache._mirror.continue_from(previous)
+        return cache
 
     @property
     def closed(self) -> bool:
@@ -670,7 +312,7 @@ class Cache(CacheView):
         self._forget_closed_loops()
         if self._mirror.service is Service.OUTDATED:
             mirror = self._new_mirror(watching)
-        elif self._mirror._watching is watching:  # The newest copy already uses the core of this loop.
+        elif self._mirror.watching is watching:  # The newest copy already uses the core of this loop.
             mirror = self._mirror
         else:
             mirror = self._new_mirror(watching)
@@ -698,7 +340,14 @@ class Cache(CacheView):
                 return own
         elif loop is not None:
             self._warn_if_loop_has_ended()
-        return super()._started_mirror()
+
+        mirror = self._mirror
+        if mirror.service is Service.OUTDATED:
+            raise ClientClosed("the cache was closed during an earlier test: `await` it again")
+        if mirror.is_superseded:
+            raise ClientClosed("the cache was loaded before the process was forked: `await` it again in the child")
+        mirror.check_started()
+        return mirror
 
     def _warn_if_loop_has_ended(self) -> None:
         """Log one warning if an event loop without a copy of its own reads one that is no longer updated."""

@@ -18,6 +18,7 @@ from tempfile import TemporaryDirectory
 from tests.fuzz import (
     from_access,
     from_backups,
+    from_caches,
     from_clients,
     from_connections,
     from_disk,
@@ -62,6 +63,7 @@ def all_decoders() -> Iterator[list[Decoder]]:
             *from_etcd.decoders(),
             *from_access.decoders(),
             *from_queues.decoders(),
+            *from_caches.decoders(),
             *from_backups.decoders(Path(directory)),
         ]
 

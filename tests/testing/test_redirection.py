@@ -124,3 +124,40 @@ def test_the_clients_of_an_application_use_the_test_cluster(run):
         output = run(conftest=conftest, shop=SHOP, test_shop=TESTS)
         assert "\n10 passed in" in output and "Warning" not in output, output
         assert [row.key for row in client.range(prefix="")] == [b"flags/real", b"order"]
+
+
+SETTINGS = """
+import ostraka
+
+def start():
+    return ostraka.Client.from_env(timeout=60).cache(prefix="flags/", fallback_file="settings.cache")
+
+flags = start()
+"""
+
+TESTS_OF_SETTINGS = """
+import pathlib, pytest, settings
+
+settings.start().close()  # This waits until the file has been written.
+SAVED = pathlib.Path("settings.cache").read_bytes()
+
+@pytest.fixture
+def ostraka_options():
+    return {"nodes": 1}
+
+@pytest.mark.parametrize("cache", [lambda: settings.flags, settings.start], ids=["imported", "created"])
+def test_the_file_is_neither_read_nor_written(cache, ostraka_client):
+    with cache() as flags:
+        assert (dict(flags), flags.current) == ({}, True)
+        ostraka_client.put("flags/test", "on")
+        flags.sync()
+    assert pathlib.Path("settings.cache").read_bytes() == SAVED
+"""
+
+
+def test_a_redirected_client_ignores_the_fallback_file(run):
+    with Cluster(1) as real:
+        real.client(timeout=60).put("flags/real", "on")
+        conftest = f"import os\ndel os.environ['OSTRAKA_CA']\nos.environ['OSTRAKA_ENDPOINTS'] = {real.endpoints!r}"
+        output = run(conftest=conftest, settings=SETTINGS, test_settings=TESTS_OF_SETTINGS)
+        assert "\n2 passed in" in output, output

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from ostraka._blocking.waiting import spawn
+from ostraka._shared import main_hub
 from ostraka._typed import decoding
 from ostraka._typed.codec import Codec
 
@@ -28,6 +30,12 @@ class Decoder(decoding.Decoder):
     def _on_arrival(self, version: decoding.Version) -> None:
         self._arrived.append(version)
         self._start_thread()
+
+    def _report(self, message: str) -> None:
+        # The thread that writes the fallback file can decode a version, but must not take a lock of gevent.
+        report = partial(super()._report, message)
+        if main_hub.is_here() or not main_hub.spawn(report):
+            report()
 
     def _start_thread(self) -> None:
         if self._arrived and not self._has_thread:

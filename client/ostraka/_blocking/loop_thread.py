@@ -49,6 +49,7 @@ from ostraka._calls.direct import DirectCall
 from ostraka._client.base import BaseClient
 from ostraka._leases.owners import calling_thread
 from ostraka._leases.validity import RENEW_AFTER_SHARE
+from ostraka._shared import uwsgi_master
 from ostraka.clock import BootClock, BootClockLoop, time_limit
 from ostraka.errors import ClientClosed, OutcomeUnknown
 from ostraka.transport import process
@@ -377,6 +378,7 @@ class _LoopLink(process.Local):
         self._reopen_at_exit()
         if not self._closed:
             process.check_threads()
+            uwsgi_master.warn_of_thread()
             offered = _register(self, self._thread_name)
             registration = self._registration.offer(offered)
             if registration is not offered:  # Another thread has opened or closed the client meanwhile.

@@ -15,13 +15,17 @@ from types import TracebackType
 from typing import Any, Self
 
 from ostraka import cache, watches
-from ostraka._blocking.loop_thread import Portal, is_loop_thread
+from ostraka._blocking.loop_thread import LoopBlocked, Portal, is_loop_thread
 from ostraka._blocking.wrapping import Wrapper
+from ostraka._cache.mirror import Mirror
+from ostraka._cache.states import Service
 from ostraka._client.lifecycle import Watching
 from ostraka._codec import Duration
+from ostraka._shared import uwsgi_master
 from ostraka._shared.announcements import announce
 from ostraka.errors import ClientClosed
 from ostraka.position import Position
+from ostraka.transport import process
 from ostraka.values import Event
 
 __all__ = ["Cache", "Subscription", "Watch"]
@@ -292,10 +296,13 @@ class Cache(cache.CacheView):
 
     def __init__(self, portal: Portal, inner: cache.Cache) -> None:
         """Load a cache. Applications use `Client.cache` instead."""
-        self._mirror = inner._mirror
         self._portal = portal
-        self._inner = inner
-        portal.run(inner.__aenter__())
+        self._use(inner)
+
+        # The start needs the loop thread, which uWSGI's master must not have. The first read then starts the cache.
+        is_deferred = self._mirror.spec.in_background and uwsgi_master.forks_without_hooks()
+        if not is_deferred:
+            portal.run(self._start())
 
     def __enter__(self) -> Self:
         return self
@@ -315,24 +322,57 @@ class Cache(cache.CacheView):
             Retryable: The cluster did not respond in time, so the cache may be stale.
             ClientClosed: The cache or its client was closed.
         """
-        self._started_mirror()  # If the copy is superseded, this replaces `_inner`.
+        process.check_fork()
+        if self._mirror.is_superseded or not self._mirror.has_started:
+            self._portal.run(self._start())  # This may replace `_inner`.
         self._portal.run(self._inner.sync(timeout))
-
-    def _replace_superseded_mirror(self) -> None:
-        """Replace a superseded copy, such as one that was inherited through a fork, and load the new one."""
-        with self._mirror.lock:  # Concurrent readers share one load.
-            if self._inner._mirror.is_superseded:
-                self._inner = self._inner._mirror.replacement()
-        inner = self._inner
-        try:
-            self._portal.run(inner._mirror.resume(inner))
-        except ClientClosed:
-            if inner._mirror.cursor is None:
-                raise
-            inner._mirror.mark_closed()  # Like any cache of a closed client, it keeps its last state.
-        self._mirror = inner._mirror
 
     def close(self) -> None:
         """Stop updating the cache. It stays readable. Closing a closed cache has no effect."""
-        self._mirror.mark_closed()
-        self._portal.start(self._inner.close())
+        process.check_fork()
+        mirror = self._mirror
+        mirror.mark_closed()
+        self._portal.start(self._close())
+        if mirror.has_unsaved_changes:
+            with suppress(ClientClosed, LoopBlocked):
+                self._portal.run(mirror.finish_saving())
+
+    def _started_mirror(self) -> Mirror:
+        process.check_fork()
+        mirror = self._mirror
+        if mirror.is_settled and not mirror.is_superseded:
+            return mirror
+
+        try:
+            self._portal.run(self._start_and_settle())
+        except ClientClosed:
+            if mirror.cursor is None or mirror.service in (Service.SET_ASIDE, Service.OUTDATED):
+                raise
+            mirror.mark_closed()  # Like any cache of a closed client, it keeps its last state.
+            mirror.is_settled = True
+        except LoopBlocked:  # A finalizer on the loop thread reads without waiting.
+            if mirror.is_superseded or not mirror.has_started:
+                raise
+        return self._mirror
+
+    def _use(self, inner: cache.Cache) -> None:
+        inner._mirror.resume_in_children(self._replace_if_superseded)
+        self._inner = inner
+        self._mirror = inner._mirror
+
+    # The remaining methods run on the loop thread, so concurrent readers share one copy and one wait.
+
+    def _replace_if_superseded(self) -> None:
+        if self._mirror.is_superseded:
+            self._use(self._inner._successor())
+
+    async def _start(self) -> None:
+        self._replace_if_superseded()
+        await self._inner._start(self._mirror)
+
+    async def _start_and_settle(self) -> None:
+        await self._start()
+        await self._mirror.settle()
+
+    async def _close(self) -> None:
+        await self._inner.close()  # `_inner` may have been replaced since the caller's thread has read it.

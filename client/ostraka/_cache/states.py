@@ -44,7 +44,7 @@ class Progress:
     """Holds the `Freshness` of a copy, and makes all of its transitions.
 
         Method      From                      To
-        inherit     LOADING                   RELOADING
+        inherit     LOADING or RELOADING      RELOADING
         load        LOADING or RELOADING      CURRENT, or CATCHING_UP if the load was interrupted
         interrupt   CURRENT                   CATCHING_UP
         catch_up    CATCHING_UP               CURRENT, unless there was another interruption
@@ -65,7 +65,7 @@ class Progress:
         return self.state in (Freshness.CATCHING_UP, Freshness.CURRENT)
 
     def inherit(self) -> None:
-        """Record that the copy has received entries from elsewhere, which are readable until the first load."""
+        """Record that the copy has received inherited or saved entries, which it serves until a load."""
         self.state = Freshness.RELOADING
 
     def load(self, interruptions: int) -> None:

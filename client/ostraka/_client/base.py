@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from ostraka._client.cores import Cores
-from ostraka._client.lifecycle import warn_of_those_left_behind
+from ostraka._client.lifecycle import continue_in_child
 from ostraka.transport import process
 
 if TYPE_CHECKING:
@@ -49,8 +49,8 @@ class BaseClient(process.Local):
         previous = self._cores
         left_behind = [life for inherited in previous for life in inherited.watching.running]
         core = previous.latest.after_fork()
-        if left_behind:  # Many children never use the client, so the warning waits for the first call.
-            core.caller.on_first_call = partial(warn_of_those_left_behind, left_behind)
+        if left_behind:  # Many children never use the client, so this waits for the first call.
+            core.caller.on_first_call = partial(continue_in_child, left_behind, core.caller)
 
         for other in previous:
             if other is not previous.latest:

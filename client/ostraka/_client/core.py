@@ -7,8 +7,9 @@ import math
 import random
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from google.protobuf.message import Message
@@ -32,7 +33,7 @@ from ostraka.balancing import Policy
 from ostraka.clock import BootClock, Clock
 from ostraka.errors import OstrakaError, OutcomeUnknown, Unsupported, _RpcNotUpgraded
 from ostraka.transport import Method, Response, Transport, process
-from ostraka.transport.credentials import WithToken
+from ostraka.transport.credentials import WithToken, without_token
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1.exchange_pb2 import Command, Reply
 
@@ -67,6 +68,8 @@ class Options:
     """Replaces all sources of randomness, for simulations."""
     meter: CallMeter | None = None
     """The first core creates the meter, and passes it on to the others with its options."""
+    is_redirected: bool = False
+    """Whether the test kit has pointed the client at a test cluster."""
 
 
 class Core:
@@ -98,7 +101,8 @@ class Core:
         self.writer = Writer(caller, clock, self.ids)
         self.batcher = Batcher(caller, self.writer, clock, self.timeout)
         self.leasing = Leasing(caller, self.batcher, clock, self.ids, self.timeout)
-        self.watching = Watching(caller, clock)
+        self.watching = Watching(caller, clock, partial(_credential_of, options.transport))
+        self.watching.is_redirected = options.is_redirected
         self.reserver = Reserver(caller, clock, self.ids, self.timeout)
         self.writer.on_resend = self.reserver.count_resent_write
         self.retry_queue = RetryQueue(caller, clock, self._rng)
@@ -167,6 +171,11 @@ class Core:
         """Whether the core connects through the operating system, and not through a simulated transport."""
         return _grpc_of(self.options.transport) is not None
 
+    def mark_redirected(self) -> None:
+        """Record that this core, and those that are derived from it, use a cluster of the test kit."""
+        self.options = replace(self.options, is_redirected=True)
+        self.watching.is_redirected = True
+
     def lend(self) -> None:
         """Let the next blocking call use the idle connections and sessions on its own thread."""
         direct = self.caller.direct
@@ -200,6 +209,8 @@ class Core:
                 options.seeds, transport, options.timeout, has_certificate=options.has_certificate, meter=self.meter
             )
         )
+        if options.is_redirected:
+            core.mark_redirected()
         core.caller.learn_from(self.caller)
         return core
 
@@ -314,6 +325,20 @@ def _grpc_of(transport: object) -> GrpcTransport | None:
     """Return the gRPC transport that `transport` is or wraps, or None for a simulated one."""
     inner = transport._transport if isinstance(transport, WithToken) else transport
     return inner if isinstance(inner, GrpcTransport) else None
+
+
+def _credential_of(transport: Transport) -> object:
+    """Return the token and the client certificate with which a transport would connect now."""
+    _, source = without_token(transport)
+    token = None if source is None else source.current()
+
+    grpc = _grpc_of(transport)
+    tls = None if grpc is None else grpc._connector._tls
+    certificate = None
+    if tls is not None and tls.cert is not None:
+        with suppress(OSError):
+            certificate = tls.cert.read_bytes()
+    return token, certificate
 
 
 def _copy_transport(transport: Any) -> Any:

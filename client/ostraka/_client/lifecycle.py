@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import weakref
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Any, Final
@@ -68,9 +68,13 @@ def usual_pause_s(error: OstrakaError | None, failures: int) -> float:
 class Watching:
     """The state that the watches, caches, subscriptions and registrations of one core share."""
 
-    def __init__(self, caller: ClusterCaller, clock: Clock) -> None:
+    def __init__(self, caller: ClusterCaller, clock: Clock, credential: Callable[[], object] = lambda: None) -> None:
         self.caller = caller
         self.clock = clock
+        self.credential = credential
+        """Returns a value that changes when the client's token or certificate does."""
+        self.is_redirected = False
+        """Whether the test kit has pointed the core at a test cluster."""
         self.background = Background()
         """The tasks that send requests. They end when the client is closed."""
         self.callbacks = Background()
@@ -148,6 +152,8 @@ class LifeCycle:
         """
         self.name = name
         self.warns_after_fork = warns_after_fork
+        self.resume_in_child: Callable[[], Callable[[], None] | None] = lambda: None
+        """A weak reference to the function that continues the object in a forked process, if it does continue."""
         self.has_started = False
         """Whether an attempt has ever set the object up."""
         self.has_ended = False
@@ -208,9 +214,9 @@ class LifeCycle:
         self._settle_start(None)
         self.notify()
 
-    def mark_healthy(self) -> None:
-        """Record that the object works completely, so that any fault has ended."""
-        if self._failures:
+    def mark_healthy(self, *, logs: bool = True) -> None:
+        """Record that the object works completely, so that any fault has ended. `logs` reports the recovery."""
+        if self._failures and logs:
             _logger.warning("%s has recovered", self.name)
         self._failures = 0
         self._logged_fault = ""
@@ -356,7 +362,20 @@ class LifeCycle:
             changed.set()
 
 
-def warn_of_those_left_behind(inherited: Iterable[LifeCycle]) -> None:
+def continue_in_child(inherited: Sequence[LifeCycle], caller: ClusterCaller) -> None:
+    """Resume the objects of the parent of this process, or warn of them. The client's first call does this."""
+    _warn_of_those_left_behind(inherited)
+
+    def resume_all() -> None:
+        for life in inherited:
+            resume = life.resume_in_child()
+            if resume is not None and not caller.is_closed:
+                resume()
+
+    asyncio.get_running_loop().call_soon(resume_all)  # The first call may itself be the start of such an object.
+
+
+def _warn_of_those_left_behind(inherited: Iterable[LifeCycle]) -> None:
     """Log one warning for the subscriptions of the parent of this process, unless this process has closed them."""
     names = [life.name for life in inherited if life.warns_after_fork and not life.has_ended]
     if names:

@@ -29,7 +29,7 @@ def visiting(client: BaseClient, endpoints: list[str], token: TokenSource) -> It
     # The weights and the credentials belong to the client's own cluster.
     reads = replace(home.options.reads, weights={})
     transport = WithToken(GrpcTransport(), token)
-    visit = Core(replace(home.options, seeds=endpoints, reads=reads, transport=transport))
+    visit = Core(replace(home.options, seeds=endpoints, reads=reads, transport=transport, is_redirected=True))
     visit_cores = Cores(visit, is_pinned=home_cores.is_pinned)
     replace_cores(client, visit_cores)
 

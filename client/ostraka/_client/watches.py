@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Literal
 
+from ostraka._cache.saved import Track
 from ostraka._client.base import BaseClient
 from ostraka._codec import Bytes, Duration
-from ostraka.cache import Cache, Track
+from ostraka.cache import Cache
 from ostraka.position import Position
 from ostraka.values import Event
 from ostraka.watches import Subscription, Watch, watch_request
@@ -119,6 +121,7 @@ class WatchMethods(BaseClient):
         *,
         prefix: Bytes | None = None,
         start_in_background: bool = False,
+        fallback_file: str | os.PathLike[str] | None = None,
         timeout: Duration | None = None,
         _track: Track | None = None,
     ) -> Cache:
@@ -128,13 +131,17 @@ class WatchMethods(BaseClient):
 
         Args:
             start_in_background: If true, do not wait for the cluster, and keep trying to load the keys during an
-                outage. Until they are loaded, every read raises a `Retryable` error. `Cache.sync` waits for the load.
+                outage. Until they are loaded, every read raises a `Retryable` error. The first read of a blocking cache
+                waits for the load, unless the cluster does not respond within 1 second. `Cache.sync` also waits for it.
+            fallback_file: A file in which the cache keeps a copy of its keys. The cache serves that copy if the first
+                load fails, or if the cluster does not respond within 1 second. Awaiting an asyncio cache then includes
+                that wait, also with `start_in_background`. Processes can share the file. Available since 0.9.
 
         Returns:
             The mapping from keys to values. Reading it sends no request.
 
         Raises:
-            NotUpgraded, Overloaded, Retryable: The keys could not be loaded, as in `watch`.
+            NotUpgraded, Overloaded, Retryable: The keys could not be loaded, as in `watch`, and there is no saved copy.
 
         Example:
             flags = await client.cache(prefix="flags/")
@@ -143,4 +150,11 @@ class WatchMethods(BaseClient):
         """
         request = watch_request(key, end, prefix, after=None, until=None, only=None, initial=True, prev_kv=False)
         seconds = self._core.seconds(timeout)
-        return Cache(self._current_watching, request, seconds, in_background=start_in_background, track=_track)
+        return Cache(
+            self._current_watching,
+            request,
+            seconds,
+            in_background=start_in_background,
+            track=_track,
+            fallback_file=fallback_file,
+        )

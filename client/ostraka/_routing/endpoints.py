@@ -75,7 +75,10 @@ class ClientFactories:
         if not options.keys() & _TOKEN_OPTIONS:
             settings.options.update(token_from_env())
         client = cls._from_settings(settings, options)
-        ambient.clients.add(getattr(client, "_inner", client))  # A blocking client wraps an asyncio client.
+        inner = getattr(client, "_inner", client)  # A blocking client wraps an asyncio client.
+        ambient.clients.add(inner)
+        if environment_endpoints():  # The test kit may have set the variable, and must then learn of this client.
+            ambient.announce(inner)
         return client
 
     @classmethod

@@ -24,7 +24,9 @@ def replacing(file: Path, mode: int | None = None) -> Iterator[BinaryIO]:
             if mode is None:
                 _copy_permissions(file, descriptor)
             else:
-                os.fchmod(descriptor, mode & ~_umask())
+                # Reading the umask affects the other threads, so a private file does without it.
+                is_private = not mode & 0o077
+                os.fchmod(descriptor, mode if is_private else mode & ~_umask())
             yield out
             out.flush()
             os.fsync(descriptor)

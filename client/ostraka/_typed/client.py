@@ -354,7 +354,7 @@ class TypedClient(BaseTypedClient[Value]):
             print(limits.get("page-size", 20))
         """
         decoder = Decoder(self._schema.codec)
-        raw = self._client.cache(**self._schema.watch_arguments(key, prefix), **options, _track=decoder.track)
+        raw = self._client.cache(**self._schema.watch_arguments(key, prefix), **options, _track=decoder)
         return TypedCache(self._schema, decoder, raw)
 
     def queue(self, name: Bytes, **options: Unpack[QueueOptions]) -> TypedQueue[Value]:
@@ -474,7 +474,7 @@ class TypedCache(TypedCacheView[Value]):
 
     If a new value is invalid, the cache keeps the key's last valid value, logs an error, and lists the key in
     `invalid_keys`. Reading a key raises `InvalidValue` only if the cache has seen no valid value since the key was
-    created, as in a process that has started after the mistake.
+    created, as in a process that has started after the mistake and has no `fallback_file`.
 
     Example:
         async with client.typed(int, prefix="limits/").cache() as limits:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from typing import Literal, TypedDict
@@ -105,6 +106,7 @@ class CacheOptions(TypedDict, total=False):
     """The options of `Client.cache`."""
 
     start_in_background: bool
+    fallback_file: str | os.PathLike[str] | None
     timeout: Duration | None
 
 

@@ -14,10 +14,10 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from ostraka._cache.mirror import mirrors
 from ostraka._calls.caller import ClusterCaller
 from ostraka._routing import ambient
 from ostraka._shared import announcements
-from ostraka.cache import mirrors
 from ostraka.errors import OstrakaError, Retryable
 from ostraka.testing.errors import ClusterError
 from ostraka.watches import BaseSubscription

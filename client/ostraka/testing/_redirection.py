@@ -89,6 +89,8 @@ class _RedirectedClients:
         is_elsewhere = {*self._endpoints, *unless}.isdisjoint(core.options.seeds)
         if is_unused_session_core or is_elsewhere:
             self._redirect(client)
+        elif not set(self._endpoints).isdisjoint(core.options.seeds):  # The environment has redirected the client.
+            core.mark_redirected()
 
     def reopen(self) -> None:
         """Give the clients that the application has closed new cores, so that the next fixture can start it again."""

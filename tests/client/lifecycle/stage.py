@@ -13,15 +13,20 @@ import selectors
 import threading
 import traceback
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from unittest.mock import patch
 
 import ostraka
 from ostraka import aio
 from ostraka._blocking import loop_thread
+from ostraka._cache import fallback
+from ostraka._shared.tokens import Secret
 from ostraka.errors import Status
+from ostraka.transport.credentials import TokenSource, WithToken
 from ostraka.v1 import cluster_pb2
-from ostraka.v1.common_pb2 import UNAUTHENTICATED
+from ostraka.v1.common_pb2 import PERMISSION_DENIED, UNAUTHENTICATED
 from ostraka.v1.exchange_pb2 import Command, Reply
 from tests.client.internals import link_of
 from tests.rigs.node.stepped import SteppedNode
@@ -36,6 +41,7 @@ HANG_S = 1000.0
 """The virtual time after which a test has hung."""
 
 _REJECTION = failing(Status.UNAUTHENTICATED, UNAUTHENTICATED)
+_DENIAL = failing(Status.PERMISSION_DENIED, PERMISSION_DENIED)
 _RESPONSES = {"Members": cluster_pb2.MembersResponse, "Shards": cluster_pb2.ShardsResponse}
 
 
@@ -46,7 +52,7 @@ class FaultyCluster(NodeTransport):
         super().__init__(clock)
         self.id = 77
         self._is_reachable = True
-        self._rejects = False
+        self._rejection = None
         self._streams = []
 
     # -- faults
@@ -60,9 +66,15 @@ class FaultyCluster(NodeTransport):
             self._streams.pop().break_off()
 
     def reject_credentials(self) -> None:
-        self._rejects = True
+        self._reject_with(_REJECTION)
+
+    def deny_permission(self) -> None:
+        self._reject_with(_DENIAL)
+
+    def _reject_with(self, rejection) -> None:
+        self._rejection = rejection
         for (stream, call_id), call in list(self._calls.items()):
-            self._respond(stream, call_id, _REJECTION(None))
+            self._respond(stream, call_id, rejection(None))
             self.node.gateway.cancel(call)
 
     def replace(self) -> None:
@@ -73,7 +85,7 @@ class FaultyCluster(NodeTransport):
 
     def heal(self) -> None:
         self._is_reachable = True
-        self._rejects = False
+        self._rejection = None
 
     # -- the calls of another client, which no fault affects
 
@@ -106,16 +118,16 @@ class FaultyCluster(NodeTransport):
 
     # -- the transport
 
-    async def open(self, address: str):
+    async def open(self, address: str, *, token: str | None = None):
         if not self._is_reachable:
             raise refused()
         self._streams.append(await super().open(address))
         return self._streams[-1]
 
     def receive(self, stream, frame) -> None:
-        if self._rejects:
+        if self._rejection is not None:
             for call in frame.calls:
-                self._respond(stream, call.id, _REJECTION(call))
+                self._respond(stream, call.id, self._rejection(call))
             return
 
         super().receive(stream, frame)
@@ -130,7 +142,9 @@ class FaultyCluster(NodeTransport):
             result.header.cluster = self.id
         super()._respond(stream, call, own)
 
-    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+    async def unary(
+        self, address: str, method: str, request: bytes, timeout: float, *, token: str | None = None
+    ) -> bytes:
         if not self._is_reachable:
             raise refused()
         data = await super().unary(address, method, request, timeout)
@@ -150,7 +164,7 @@ class _Selector(selectors.DefaultSelector):
         self._stage.before_iteration()
         if timeout == 0:
             return super().select(0)
-        if not self._stage.is_everybody_waiting():
+        if self._stage.has_file_operations() or not self._stage.is_everybody_waiting():
             return super().select(0.001)  # A thread that ends does not wake the loop.
 
         assert timeout is not None and self._stage.time < HANG_S, "the test has hung"
@@ -164,16 +178,39 @@ class Stage:
     def __init__(self) -> None:
         self.time = 1.0
         self.before_iteration: Callable[[], None] = lambda: None
+        self._step = None
         self.unhandled = []
         """The exceptions that the event loop would have logged."""
         self.cluster = FaultyCluster(self)
-        self._options = {"timeout": TIMEOUT_S, "_transport": self.cluster, "_clock": self, "_random": random.Random(1)}
+        self._token = TokenSource(Secret("first"))
+        transport = WithToken(self.cluster, self._token)
+        self._options = {"timeout": TIMEOUT_S, "_transport": transport, "_clock": self, "_random": random.Random(1)}
+
+        self.file_operations = []
+        """The futures of the operations on fallback files. Time stands still until they have ended."""
+        in_thread = fallback._in_thread
+
+        def recorded(work):
+            self.file_operations.append(in_thread(work))
+            return self.file_operations[-1]
+
+        self._recording = patch.object(fallback, "_in_thread", recorded)
+
+    def change_token(self) -> None:
+        self._token._token = Secret(self._token.current() + "+")
+
+    def has_file_operations(self) -> bool:
+        return not all(each.done() for each in self.file_operations)
 
     def now(self) -> float:
         return self.time
 
     def call_at(self, when: float, callback):
-        return asyncio.get_running_loop().call_at(when, callback)
+        def fire() -> None:
+            self.time = max(self.time, when)  # Rounding must not make a timer early, which a `Clock` never is.
+            callback()
+
+        return asyncio.get_running_loop().call_at(when, fire)
 
     async def sleep(self, seconds: float) -> None:
         woken = asyncio.Event()
@@ -192,7 +229,17 @@ class Stage:
         async def call():
             return action(*arguments)
 
+        if self._step is not None:
+            return self._step.append(partial(action, *arguments))
         return self.run(call())
+
+    @contextmanager
+    def in_one_step(self) -> Iterator[None]:
+        """Collect the calls of `do` during a block, and then make them in one iteration of the event loop."""
+        actions = self._step = []
+        yield
+        self._step = None
+        self.do(lambda: [action() for action in actions])
 
     def recover(self) -> None:
         """End all faults, and wait until everything must have recovered."""
@@ -210,6 +257,7 @@ class AsyncioStage(Stage):
     """A stage for `ostraka.aio.Client`. Its event loop runs only during a call."""
 
     def __enter__(self):
+        self._recording.start()
         self.client = aio.Client(ADDRESS, **self._options)
         self.loop = self._new_loop()
         return self
@@ -219,6 +267,7 @@ class AsyncioStage(Stage):
         self.pass_time(TIMEOUT_S)
         tasks = asyncio.all_tasks(self.loop)
         self.loop.close()
+        self._recording.stop()
         assert error or (tasks, self.unhandled) == (set(), [])
 
     def run(self, coroutine):
@@ -252,6 +301,7 @@ class ThreadsStage(Stage):
 
     def __enter__(self):
         self._patches = [
+            self._recording,
             patch.object(loop_thread, "BootClockLoop", self._new_loop),
             patch.object(loop_thread._LoopLink, "_thread_name", "virtual time"),  # No other client may share the loop.
         ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import count
+from pathlib import Path
 
 from tests.client.lifecycle.stage import TIMEOUT_S, Stage
 
@@ -12,8 +13,9 @@ KEY = "shop/key"
 class Subject:
     """Starts one object, and checks what it does."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: Stage, directory: Path | None = None) -> None:
         self.stage = stage
+        self.directory = directory
         self.object = None
         self._values = map(str, count())
 
@@ -60,9 +62,15 @@ class TypedCacheSubject(CacheSubject):
         return self.object.current and self.object.get(KEY) == self._stored()
 
 
+class SavedCacheSubject(TypedCacheSubject):
+    def create(self, *, in_background: bool):
+        view = self.stage.client.typed(str, codec=(str.encode, bytes.decode))
+        return view.cache(start_in_background=in_background, fallback_file=self.directory / "settings.cache")
+
+
 class SubscriptionSubject(Subject):
-    def __init__(self, stage: Stage) -> None:
-        super().__init__(stage)
+    def __init__(self, stage: Stage, directory: Path | None = None) -> None:
+        super().__init__(stage, directory)
         self._seen = None
 
     def create(self, *, in_background: bool):

@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+
 import pytest
 
 from ostraka import errors
-from tests.client.lifecycle.stage import RECOVERY_S, TIMEOUT_S, AsyncioStage, FaultyCluster, in_child
-from tests.client.lifecycle.subjects import KEY, CacheSubject, RegistrationSubject, SubscriptionSubject
+from ostraka._cache.mirror import FIRST_WAIT_S
+from tests.client.lifecycle.stage import RECOVERY_S, TIMEOUT_S, AsyncioStage, FaultyCluster, ThreadsStage, in_child
+from tests.client.lifecycle.subjects import (
+    KEY,
+    SUBJECTS,
+    CacheSubject,
+    RegistrationSubject,
+    SavedCacheSubject,
+    SubscriptionSubject,
+)
 from tests.client.sync.threads import needs_fork
 
 pytestmark = pytest.mark.broad
@@ -47,6 +57,22 @@ def test_a_start_in_the_foreground_raises_and_leaves_nothing_running(stage, subj
 
     stage.recover()
     assert (stage.cluster.waiting_requests, stage.do(stage.cluster.get, KEY)) == (0, None)
+
+
+def test_the_first_read_of_a_blocking_cache_waits_for_a_healthy_cluster():
+    with ThreadsStage() as stage:
+        stage.do(stage.cluster.put, KEY, "on")
+        assert stage.client.cache(KEY, start_in_background=True).text(KEY) == "on"
+
+
+def test_only_the_first_read_of_a_blocking_cache_waits_during_an_outage(stage):
+    stage.do(stage.cluster.disconnect)
+    cache = stage.call(stage.client.cache, KEY, start_in_background=True, timeout=60)
+    began = stage.now()
+    for _ in range(3):
+        with pytest.raises(errors.Retryable):
+            cache.get(KEY)
+    assert stage.now() - began == (FIRST_WAIT_S if isinstance(stage, ThreadsStage) else 0)
 
 
 # -- faults of a running object
@@ -109,6 +135,92 @@ def test_a_registration_logs_its_return_at_the_level_of_its_loss(stage, caplog):
     subject.start()
     assert subject.works()
     assert (logged(stage, caplog, "was lost"), logged(stage, caplog, "is confirmed again")) == (1, 1)
+
+
+# -- pairs of faults
+
+
+def outage(stage, subject) -> None:
+    stage.do(stage.cluster.disconnect)
+    subject.disturb()
+
+
+def denied_permission(stage, subject) -> None:
+    stage.do(stage.cluster.deny_permission)
+    subject.disturb()
+
+
+FAULTS = [outage, rejected_credentials, denied_permission, compaction_during_a_disconnection, new_cluster]
+
+
+def error_of_a_read(faults, *, ends_first: bool) -> type[Exception] | None:
+    """Return the error that a cache raises during the second of two faults, before which it has not reloaded."""
+    first, second = faults
+    reaches_cluster = ends_first or first in (rejected_credentials, denied_permission)
+    if second is rejected_credentials and reaches_cluster:
+        return errors.Unauthenticated
+    if first is denied_permission or (second is denied_permission and reaches_cluster):
+        return errors.PermissionDenied
+    return errors.Unauthenticated if first is rejected_credentials and not ends_first else None
+
+
+@pytest.mark.scaled
+@pytest.mark.parametrize("ends_first", [False, True], ids=["overlapping", "successive"])
+@pytest.mark.parametrize(
+    "faults", list(permutations(FAULTS, 2)), ids=lambda pair: " then ".join(f.__name__ for f in pair)
+)
+@pytest.mark.parametrize("kind", [*SUBJECTS.values(), SavedCacheSubject], ids=lambda kind: kind.__name__)
+def test_a_fault_that_has_ended_does_not_decide_the_next_one(stage, kind, faults, ends_first, tmp_path):
+    first, second = faults
+    subject = kind(stage, tmp_path)
+    subject.start()
+    assert subject.works()
+    last_value = stage.do(stage.cluster.get, KEY)
+
+    first(stage, subject)
+    stage.pass_time(FAULT_S)
+
+    # No time passes between the end of the first fault and the start of the second, so nothing can recover.
+    with stage.in_one_step():
+        if ends_first:
+            stage.do(stage.cluster.heal)
+            stage.change_token()
+        second(stage, subject)
+    stage.pass_time(RECOVERY_S)
+
+    assert not subject.has_reacted()
+    if isinstance(subject, CacheSubject):
+        expected = error_of_a_read(faults, ends_first=ends_first)
+        if expected is None:
+            assert subject.object.get(KEY) in (last_value, last_value.encode())
+        else:
+            with pytest.raises(expected):
+                subject.object.get(KEY)
+
+    stage.recover()
+    assert subject.works()
+
+
+def test_a_denied_permission_outlasts_a_rejected_and_changed_credential(stage):
+    subject = CacheSubject(stage)
+    subject.start()
+    for fault in (denied_permission, rejected_credentials, outage):
+        fault(stage, subject)
+        if fault is outage:
+            stage.change_token()
+        stage.pass_time(RECOVERY_S)
+    with pytest.raises(errors.PermissionDenied):
+        subject.object.get(KEY)
+
+
+def test_a_cache_warns_if_an_empty_cluster_has_replaced_its_keys(stage, caplog):
+    subject = CacheSubject(stage)
+    subject.start()
+    assert subject.works()
+    stage.do(stage.cluster.replace)
+    stage.recover()
+    assert (subject.object, subject.object.current) == ({}, True)
+    assert (logged(stage, caplog, "is now empty"), logged(stage, caplog, "has recovered")) == (1, 0)
 
 
 # -- closing during an outage
@@ -202,6 +314,22 @@ def test_nothing_is_silently_stale_after_a_fork(stage, subject, in_background, c
     stage.recover()
     assert subject.works()
     assert logged(stage, caplog, "forked") == 0
+
+
+@needs_fork
+def test_the_first_use_of_the_client_resumes_an_inherited_cache_that_nothing_reads():
+    def check() -> None:
+        stage.client.get("another key")
+        subject.disturb()
+        stage.pass_time(TIMEOUT_S)
+        stage.do(stage.cluster.disconnect)
+        assert subject.object.text(KEY) == stage.do(stage.cluster.get, KEY)
+
+    with ThreadsStage() as stage:
+        subject = CacheSubject(stage)
+        subject.start()
+        assert subject.works()
+        in_child(stage, check)
 
 
 @needs_fork

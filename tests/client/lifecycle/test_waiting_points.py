@@ -18,6 +18,7 @@ from tests.client.lifecycle.stage import RECOVERY_S, TIMEOUT_S, AsyncioStage, Fa
 from tests.client.lifecycle.subjects import KEY, SUBJECTS, RegistrationSubject, Subject
 
 MODULES = {
+    "ostraka._cache.mirror",
     "ostraka._client.lifecycle",
     "ostraka._client.subscriptions",
     "ostraka.cache",

@@ -117,13 +117,14 @@ async def test_a_cache_that_is_inherited_before_its_load_keeps_trying(cluster, c
     set_behavior(cluster, OUTAGE)
     async with client.cache(prefix="", start_in_background=True) as parent:
         parent._mirror._restart_in_child()
-        heir = parent._mirror.replacement()
-    await heir._mirror.resume(heir)
+        heir = parent._successor()
+    await heir._mirror.settle()
     set_behavior(cluster, None)
     await clock.sleep(15)
     assert heir["a"] == b"1"
 
 
+@pytest.mark.deep
 def test_sync_waits_for_the_load_of_a_blocking_cache(failing_start) -> None:
     cluster, client, _ = failing_start
     with client.cache("a", start_in_background=True) as cache:

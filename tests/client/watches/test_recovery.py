@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from ostraka import errors
+from ostraka._cache.mirror import FIRST_WAIT_S
 from ostraka._client.lifecycle import DENIED_PAUSE_S
 from ostraka._feed.feed import Batch
-from ostraka.cache import INHERITED_WAIT_S
 from ostraka.v1.watch_pb2 import Event
 from ostraka.watches import BUSY_S_MAX
 from tests.client.leases.holding import holding
@@ -89,12 +89,12 @@ async def test_an_inherited_cache_waits_only_briefly_for_the_cluster(
     await client.put("a", "old")
     async with client.cache(prefix="") as parent:
         parent._mirror._restart_in_child()
-        heir = parent._mirror.replacement()
     await client.put("a", "new")
     set_behavior(cluster, OUTAGE if has_outage else None)
     began = clock.now()
-    await heir._mirror.resume(heir)
-    expected = (INHERITED_WAIT_S, False, b"old") if has_outage else (0, True, b"new")
+    heir = parent._successor()
+    await heir._mirror.settle()
+    expected = (FIRST_WAIT_S, False, b"old") if has_outage else (0, True, b"new")
     assert (clock.now() - began, heir.current, heir["a"]) == expected
     await clock.sleep(30)
     set_behavior(cluster, None)

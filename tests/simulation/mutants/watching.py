@@ -7,9 +7,9 @@ from copy import deepcopy
 from typing import Any
 from unittest.mock import patch
 
+from ostraka._cache.mirror import Mirror
 from ostraka._client.delivery import Delivery
 from ostraka._feed.feed import Feed
-from ostraka.cache import Mirror
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply

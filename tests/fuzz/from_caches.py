@@ -1,0 +1,26 @@
+"""The decoder of a cache's fallback file."""
+
+from __future__ import annotations
+
+import zlib
+
+from ostraka._cache import file_format
+from ostraka._cache.saved import merged
+from tests.client.watches.saved_states import KEYS, state
+from tests.fuzz.decoder import Decoder
+
+_SAMPLE = state(5, 7, b=3, x=7, invalid="x")
+
+
+def _read(checked: bytes) -> None:
+    """Decode a file with a correct checksum, and use its state as a cache would."""
+    data = b"ostraka-cache %08x\n%s" % (zlib.crc32(checked), checked)
+    saved = file_format.decode(data, KEYS).state()
+    assert all(KEYS[0] <= key < KEYS[1] for key in saved.entries)
+    file_format.encode(merged(_SAMPLE, saved), written_ms=0)
+
+
+def decoders() -> list[Decoder]:
+    sites = "ostraka._cache.file_format:decode", "ostraka._cache.file_format:Contents.state"
+    samples = [file_format.encode(each, written_ms=1).partition(b"\n")[2] for each in (_SAMPLE, state(1))]
+    return [Decoder("fallback file", sites, _read, samples, errors=(file_format.Unusable,))]
