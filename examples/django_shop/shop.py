@@ -1,7 +1,5 @@
 """A shop with Django. Run the web server with `gunicorn wsgi --workers 4`, and a worker with `python worker.py`."""
 
-import functools
-
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 from django.utils.deprecation import MiddlewareMixin
@@ -17,14 +15,10 @@ class Order(BaseModel):
     quantity: int
 
 
-client = ostraka.Client.from_env(balancer="weighted")  # It connects at the first call in each process.
+client = ostraka.Client.from_env(balancer="weighted")
 orders = client.typed(Order, prefix="orders/")
 shipments = client.typed(Order).queue("shipments", backoff=(1, 300), max_deliveries=10)
-
-
-@functools.cache
-def config() -> ostraka.Cache:
-    return client.cache(prefix="config/")
+config = client.typed(int, prefix="config/").cache(start_in_background=True, fallback_file="config.cache")
 
 
 class UnavailableMiddleware(MiddlewareMixin):
@@ -47,7 +41,7 @@ def put_order(request: HttpRequest, name: str) -> JsonResponse:
         order = Order.model_validate_json(request.body)
     except ValidationError:
         return JsonResponse({"detail": "the order is invalid"}, status=422)
-    if order.quantity > config().json("config/quantity-max", 10):
+    if order.quantity > config.get("quantity-max", 10):
         return JsonResponse({"detail": "the quantity is too large"}, status=422)
     place(name, order)
     return JsonResponse({"placed": name})

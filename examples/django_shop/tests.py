@@ -19,7 +19,7 @@ class ShopTests(ClusterMixin, SimpleTestCase):
 
     def test_the_configuration_limits_the_quantity(self):
         self.ostraka_client.put("config/quantity-max", "5")
-        shop.config().sync()
+        shop.config.sync()
         assert self.order(18, 6).status_code == 422
 
     def test_only_one_process_writes_the_report(self):

@@ -1,7 +1,7 @@
 """A shop with FastAPI. Run the web server with `uvicorn shop:app --workers 4`, and a worker with `python shop.py`."""
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import JSONResponse
@@ -19,14 +19,12 @@ class Order(BaseModel):
 client = ostraka.aio.Client.from_env(balancer="weighted")  # It connects at the first call in each process.
 orders = client.typed(Order, prefix="orders/")
 shipments = client.typed(Order).queue("shipments", backoff=(1, 300), max_deliveries=10)
+config = client.typed(int, prefix="config/").cache(start_in_background=True, fallback_file="config.cache")
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI):
-    async with client, client.cache(prefix="config/", start_in_background=True) as config:
-        with suppress(ostraka.Retryable):  # The server also starts during an outage.
-            await config.sync()
-        app.state.config = config
+    async with client, config:  # The server also starts during an outage.
         yield
 
 
@@ -48,7 +46,7 @@ async def place(tx: ostraka.aio.Transaction, name: str, order: Order) -> None:
 
 @app.put("/orders/{name}")
 async def put_order(name: str, order: Order):
-    if order.quantity > app.state.config.json("config/quantity-max", 10):
+    if order.quantity > config.get("quantity-max", 10):
         raise HTTPException(422, "the quantity is too large")
     await place(name, order)
     return {"placed": name}

@@ -13,6 +13,7 @@ from tests.repo import sources
 
 RUN, DEV, DOCS = (sources.ROOT / "requirements" / name for name in ("run.txt", "dev.txt", "docs.txt"))
 INSTALLER = sources.ROOT / "requirements" / "installer.txt"
+SERVERS = sources.ROOT / "requirements" / "servers.txt"
 FILES = [
     sources.ROOT / "pyproject.toml",
     *sorted((sources.ROOT / "requirements").iterdir()),
@@ -31,7 +32,7 @@ def _pins(locked: Path) -> set[str]:
     return {line for line in lines if line.strip() and not line.lstrip().startswith("#")}
 
 
-@pytest.mark.parametrize("locked", [RUN, DEV, DOCS, INSTALLER], ids=sources.name)
+@pytest.mark.parametrize("locked", [RUN, DEV, DOCS, INSTALLER, SERVERS], ids=sources.name)
 def test_every_pin_has_a_version_and_hashes(locked: Path) -> None:
     loose = [pin for pin in _pins(locked) if not re.match(r"[\w.-]+==\S+ .*--hash=sha256:[0-9a-f]{64}", pin)]
     assert loose == []

@@ -8,7 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
@@ -18,14 +18,12 @@ import pytest
 from celery import Celery
 
 from ostraka import Client, Position
-from ostraka.clock import BootClock, block_thread
 from ostraka.testing import Cluster
 from tests.e2e.member import KILL_WITH_PARENT, environment
-from tests.repo.sources import ROOT
+from tests.e2e.servers.page import HANG_S, wait_until, write_programs
 
 pytestmark = pytest.mark.e2e
 
-HANG_S = 60
 HEALTH_CHECK_S = 20
 """The time that uvicorn gives a worker to start. It also waits that long for a worker that exits during a ping."""
 WORKERS = 2
@@ -35,7 +33,7 @@ RECYCLED_AFTER = 3
 _GUNICORN = f"gunicorn probe --no-control-socket --bind=fd://FD --workers={WORKERS} --max-requests={RECYCLED_AFTER}"
 SERVERS = {
     "gunicorn": ("wsgi", _GUNICORN),
-    "gunicorn-preload": ("wsgi", f"{_GUNICORN} --preload"),
+    "gunicorn-without-preload": ("wsgi", _GUNICORN),
     "uvicorn": (
         "asgi",
         f"uvicorn probe:asgi --port=PORT --workers={WORKERS} --limit-max-requests={RECYCLED_AFTER} "
@@ -44,14 +42,6 @@ SERVERS = {
     "celery": ("tasks", f"celery -A probe worker --concurrency={WORKERS} --max-tasks-per-child={RECYCLED_AFTER}"),
 }
 """The module of the page that each server runs, and its command."""
-
-
-def wait_until(condition: Callable[[], object], what: str) -> None:
-    clock = BootClock()
-    deadline = clock.now() + HANG_S
-    while not condition():
-        assert clock.now() < deadline, f"timed out waiting until {what}"
-        block_thread(0.05)
 
 
 class Server:
@@ -109,9 +99,10 @@ class Server:
 
 @contextmanager
 def running(name: str, cluster: Cluster, directory: Path) -> Iterator[Server]:
-    page = (ROOT / "docs/develop/processes.md").read_text()
-    for code, file in re.findall(r"^```py\n(# (\S+)\n.*?)^```$", page, flags=re.DOTALL | re.MULTILINE):
-        (directory / file).write_text(code)
+    write_programs(directory)
+    if name == "gunicorn-without-preload":
+        with open(directory / "gunicorn.conf.py", "a") as configuration:
+            configuration.write("preload_app = False\n")
     (directory / "probe.py").symlink_to(Path(__file__).with_name("probe.py"))
     for folder in ("reports", "broker"):
         (directory / folder).mkdir()
