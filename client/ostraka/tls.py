@@ -48,7 +48,7 @@ _logger: Final = logging.getLogger("ostraka")
 Made = TypeVar("Made")
 
 
-class _FileState(NamedTuple):
+class FileState(NamedTuple):
     """The attributes by which a modified or replaced file is recognized."""
 
     changed_at_ns: int
@@ -63,9 +63,15 @@ class CertificateError(ValueError):
 class MadeOfFiles(Generic[Made]):
     """Caches the object that `make` builds from `files`, and rebuilds it when one of the files changes."""
 
-    def __init__(self, files: Sequence[Path], make: Callable[[], Made]) -> None:
-        """Build the cached object from `files` by calling `make`. A CertificateError raised by `make` is propagated."""
+    def __init__(
+        self, files: Sequence[Path], make: Callable[[], Made], source: Callable[[], object] = lambda: None
+    ) -> None:
+        """Build the cached object from `files` by calling `make`. A CertificateError raised by `make` is propagated.
+
+        `source` returns anything else that `make` reads. A change of its result counts like a change of a file.
+        """
         self._files = files
+        self._source = source
         self._make = make
         self._state = self._current_state()
         self._made = make()
@@ -79,7 +85,7 @@ class MadeOfFiles(Generic[Made]):
         try:
             made = self._make()
         except CertificateError as error:
-            _logger.warning("cannot reload the TLS files: %s; continuing to use the previous certificates", error)
+            log_kept(error)
         else:
             if self._current_state() != state:
                 return self._made  # The files are still being replaced. The next call checks again.
@@ -88,8 +94,8 @@ class MadeOfFiles(Generic[Made]):
         self._state = state  # Invalid files are reported once, and are not tried again until they change.
         return self._made
 
-    def _current_state(self) -> tuple[_FileState | None, ...]:
-        return tuple(_state_of(file) for file in self._files)
+    def _current_state(self) -> tuple[object, ...]:
+        return self._source(), *map(state_of, self._files)
 
 
 class Pem(NamedTuple):
@@ -189,6 +195,10 @@ class Tls:
         if self.cert is not None and self.key is not None:
             show(context, self.cert, self.key)
 
+    def _source(self) -> object:
+        """Return anything other than the files that `load_into` reads. A node's settings override both methods."""
+        return None
+
 
 def client_contexts(tls: Tls) -> MadeOfFiles[ssl.SSLContext]:
     """Return the TLS settings of a gRPC client, which follow the files of `tls`. Raises CertificateError."""
@@ -205,7 +215,7 @@ def client_contexts(tls: Tls) -> MadeOfFiles[ssl.SSLContext]:
                     context.load_verify_locations(cadata=ca.pem.decode("ascii", "ignore"))
         return context
 
-    return MadeOfFiles([*tls.files, *defaults], make)
+    return MadeOfFiles([*tls.files, *defaults], make, tls._source)
 
 
 def bundled_cas() -> Path:
@@ -375,13 +385,18 @@ def flaw_of(cert: Path, key: Path) -> str | None:
     return None
 
 
-def _state_of(file: Path) -> _FileState | None:
+def log_kept(why: object) -> None:
+    """Log that changed files are not used, and why."""
+    _logger.warning("cannot reload the TLS files: %s; continuing to use the previous certificates", why)
+
+
+def state_of(file: Path) -> FileState | None:
     """Return a value that changes when a file is modified or replaced, or None if the file is not accessible."""
     try:
         found = os.stat(file)
     except OSError:
         return None
-    return _FileState(changed_at_ns=found.st_ctime_ns, size_bytes=found.st_size, inode=found.st_ino)
+    return FileState(changed_at_ns=found.st_ctime_ns, size_bytes=found.st_size, inode=found.st_ino)
 
 
 def why_not_connected(cause: Exception, tls: Tls | None) -> str | None:

@@ -52,10 +52,19 @@ def replace(file: Path, content: bytes) -> None:
     file.with_suffix(".new").replace(file)
 
 
+def trust_too(certs: Path, other: Path) -> Path:
+    """Add the CA in `other` to the node's CA file, as a rotation does first. Return a copy of the files from before."""
+    before = shutil.copytree(certs, certs.with_name("before"))
+    replace(certs / "ca.crt", (certs / "ca.crt").read_bytes() + (other / "ca.crt").read_bytes())
+    return before
+
+
 def signed_again(cert: Path, ca: Path, shorter_by: timedelta) -> bytes:
     """Return a certificate for the same key and names, signed by the CA in the directory `ca`."""
     old, issuer = (x509.load_pem_x509_certificate(file.read_bytes()) for file in (cert, ca / "ca.crt"))
     extensions = [each for each in old.extensions if not isinstance(each.value, x509.AuthorityKeyIdentifier)]
+    key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.public_key())  # The CAs have the same name.
+    extensions.append(x509.Extension(key_id.oid, False, key_id))
     period = old.not_valid_before_utc, old.not_valid_after_utc - shorter_by
     builder = x509.CertificateBuilder(issuer.subject, old.subject, old.public_key(), 1, *period, extensions)
     key = serialization.load_pem_private_key((ca / "ca.key").read_bytes(), None)
@@ -127,13 +136,15 @@ async def connects(port: str, number: int, ca: Path, own: Path) -> bool:
 def test_a_port_presents_a_certificate_that_was_renewed_with_the_same_key(
     port: str, certs: Path, tmp_path: Path
 ) -> None:
-    other, certificates = create_certs(tmp_path / "other", "n2"), node(certs)
+    other = create_certs(tmp_path / "other", "n2")
+    caller = trust_too(certs, other)
+    certificates = node(certs)
 
     async def check() -> None:
         async with serving(port, certificates) as number:
-            assert not await connects(port, number, ca=other, own=certs)
+            assert not await connects(port, number, ca=other, own=caller)
             replace(certs / "n1.crt", signed_again(certs / "n1.crt", other, timedelta(days=1)))
-            assert await connects(port, number, ca=other, own=certs)
+            assert await connects(port, number, ca=other, own=caller)
 
     expiry = certificates.expiry()
     asyncio.run(check())
@@ -147,15 +158,17 @@ def test_a_port_presents_a_certificate_that_was_renewed_with_the_same_key(
 def test_a_port_keeps_the_old_pair_until_both_files_are_new(
     port: str, order: tuple[str, str], certs: Path, tmp_path: Path
 ) -> None:
-    other, certificates = create_certs(tmp_path / "other", "n1", days=9), node(certs)
+    other = create_certs(tmp_path / "other", "n1", days=9)
+    caller = trust_too(certs, other)
+    certificates = node(certs)
     expiry = certificates.expiry()
 
     async def check() -> None:
         async with serving(port, certificates) as number:
-            for name, ca in zip(order, (certs, other), strict=True):
+            for name, ca in zip(order, (caller, other), strict=True):
                 assert certificates.expiry() == expiry
                 replace(certs / name, (other / name).read_bytes())
-                assert await connects(port, number, ca=ca, own=certs), name
+                assert await connects(port, number, ca=ca, own=caller), name
 
     asyncio.run(check())
     assert certificates.expiry() < expiry
@@ -232,5 +245,33 @@ def test_a_caller_uses_its_one_changed_file(port: str, changed: str, certs: Path
             assert await is_served()
         finally:
             await transport.close()
+
+    asyncio.run(check())
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("broken", ["n1.crt", "n1.key", "own CA", "untrusted pair"])
+@pytest.mark.parametrize("port", PORTS)
+@both_engines
+def test_a_ca_is_removed_although_another_file_is_not_usable(
+    port: str, broken: str, certs: Path, tmp_path: Path
+) -> None:
+    other = create_certs(tmp_path / "other", "n2")
+    before = trust_too(certs, other)
+    stranger = create_certs(tmp_path / "stranger", "n1")
+
+    async def check() -> None:
+        async with serving(port, node(certs)) as number:
+            assert await connects(port, number, ca=before, own=other)
+            if broken == "untrusted pair":
+                for name in "n1.crt", "n1.key":
+                    replace(certs / name, (stranger / name).read_bytes())
+            else:
+                for name in ("client-ca.crt", "http-ca.crt") if broken == "own CA" else (broken,):
+                    replace(certs / name, b"")
+
+            replace(certs / "ca.crt", (before / "ca.crt").read_bytes())
+            assert not await connects(port, number, ca=before, own=other)
+            assert await connects(port, number, ca=before, own=before)
 
     asyncio.run(check())

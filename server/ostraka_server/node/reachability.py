@@ -7,15 +7,13 @@ It compares the advertised addresses with `members`, and performs the TLS handsh
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import NamedTuple
 
 from ostraka.tls import client_contexts
 from ostraka_server.config import ADVERTISED, Config
 from ostraka_server.tls.certificates import Certificates, names_in
-from ostraka_server.tls.listening import reason
+from ostraka_server.tls.faults import handshake, why_rejected
 
 
 class Obstacle(NamedTuple):
@@ -31,15 +29,16 @@ def obstacles(config: Config, certificates: Certificates | None) -> Iterator[Obs
     if certificates is None:
         return
 
-    try:
-        names = _handshake(certificates.to_replicas.get(), certificates.replicas.get())
-    except ssl.SSLError as error:
+    dialing = certificates.to_replicas.get()
+    accepting = certificates.replicas.get()
+    if why := why_rejected(dialing, accepting):
         yield Obstacle(
-            f"the other nodes would reject {config.tls.cert} ({_why(error)}): install a current certificate for both "
+            f"the other nodes would reject {config.tls.cert} ({why}): install a current certificate for both "
             "servers and clients from a CA in tls.ca"
         )
         return  # The handshakes of clients would only repeat this.
 
+    names = names_in(handshake(dialing, accepting).getpeercert() or {})
     if config.node not in names:
         certified = ", ".join(sorted(names)) or "no name"
         yield Obstacle(
@@ -77,33 +76,9 @@ def _uncertified_hosts(config: Config, certificates: Certificates) -> Iterator[O
         if address is None or kind == "replica":  # Nodes verify each other's names, and not their hosts.
             continue
 
-        host = address.host.partition("%")[0].removesuffix(".")  # The SDK omits an IPv6 zone and a final dot too.
-        try:
-            _handshake(client, certificates.replicas.get(), host)
-        except (ssl.SSLError, ValueError) as error:
+        if why := why_rejected(client, certificates.replicas.get(), address.host):
             yield Obstacle(
-                f"clients would reject {config.tls.cert} at {address} ({_why(error)}): install a certificate that "
-                f"includes {host}, or correct advertise_{kind}",
+                f"clients would reject {config.tls.cert} at {address} ({why}): install a certificate that "
+                f"includes {address.host}, or correct advertise_{kind}",
                 is_error=kind == "client",  # Only the SDK always connects to the advertised address.
             )
-
-
-def _handshake(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None = None) -> frozenset[str]:
-    """Complete a handshake in memory, and return the names in the client's certificate. Raises SSLError."""
-    to_server = ssl.MemoryBIO()
-    to_client = ssl.MemoryBIO()
-    dialing = client.wrap_bio(incoming=to_client, outgoing=to_server, server_hostname=host)
-    accepting = server.wrap_bio(incoming=to_server, outgoing=to_client, server_side=True)
-
-    # Each side runs until it needs the other's data. Three rounds complete a handshake.
-    for _ in range(3):
-        for side in dialing, accepting:
-            with suppress(ssl.SSLWantReadError):
-                side.do_handshake()
-    return names_in(accepting.getpeercert() or {})
-
-
-def _why(error: Exception) -> str:
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return error.verify_message.removesuffix(".")
-    return reason(error) if isinstance(error, ssl.SSLError) else str(error)

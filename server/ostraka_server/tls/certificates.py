@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -14,11 +14,13 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
 from ostraka.clock import SystemWallClock
-from ostraka.tls import CertificateError, MadeOfFiles, Tls, show, trust
+from ostraka.tls import CertificateError, Made, MadeOfFiles, Pem
 from ostraka_server.config import Config
 from ostraka_server.config import Tls as Settings
 from ostraka_server.config.parsers import is_loopback
-from ostraka_server.tls.expiry import CA_WARNING_S, ClientCertificates, Validity, cas_in, path_to, validity
+from ostraka_server.tls.expiry import CA_WARNING_S, ClientCertificates, Validity, path_to, validity
+from ostraka_server.tls.faults import Expected
+from ostraka_server.tls.files import Held, InUse, NodeAsClient, NodeFiles
 from ostraka_server.tls.node_names import (
     Check,
     NameCheck,
@@ -30,12 +32,17 @@ from ostraka_server.tls.node_names import (
     parse,
 )
 
+ANY_NAMES = Expected()
+
 
 class Certificates:
     """The TLS contexts and settings of one node, which are reloaded when their files change."""
 
-    def __init__(self, settings: Settings) -> None:
-        """Load the certificate and key files. Raises CertificateError if one of them cannot be used."""
+    def __init__(self, settings: Settings, expected: Expected = ANY_NAMES) -> None:
+        """Load the certificate and key files. Raises CertificateError if one of them cannot be used.
+
+        A renewed certificate must not lose the `expected` names.
+        """
         cert = settings.cert
         key = settings.key
         ca = settings.ca
@@ -43,10 +50,6 @@ class Certificates:
             "a validated TLS configuration has a certificate, a key and a CA"
         )
 
-        self._cert = Path(cert)
-        self._key = Path(key)
-        self.as_client = Tls(ca, cert, key)
-        """The CA, certificate and key with which this node makes gRPC calls to other nodes."""
         self.client_ca_files = (settings.client_ca, ca) if settings.client_ca is not None else ()
         """The CAs of the certificates that the client port accepts. If empty, clients need no certificate."""
         http_ca_files = () if settings.http_ca is None else (settings.http_ca, ca)
@@ -57,33 +60,51 @@ class Certificates:
         self.check_client = NameCheck(names, settings.client_ca) if names and settings.client_ca else None
         """The check of a client's certificate in addition to `client_ca_files`, if there is one."""
 
+        wall = SystemWallClock()
         client_cas_by_setting = _client_cas_by_setting(settings)
+        self._files = NodeFiles(cert, key, [ca, *client_cas_by_setting.values()], expected, check_node, wall)
+        self.as_client = NodeAsClient(ca, cert, key, held=self._files)
+        """The CA, certificate and key with which this node makes gRPC calls to other nodes."""
+
         # If one CA signs both, only `tls.node_names` distinguishes a node's certificate from a client's.
         is_ca_shared = bool(names) and _ca_separation_problem(settings) != ""
         self.clients = ClientCertificates(
-            list(client_cas_by_setting.values()), SystemWallClock(), check_node if is_ca_shared else None
+            list(client_cas_by_setting.values()), wall, check_node if is_ca_shared else None
         )
         """The clients whose certificates are near their expiry."""
 
-        self.replicas = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, (ca,), check_node)
-        self.to_replicas = _contexts(ssl.PROTOCOL_TLS_CLIENT, cert, key, (ca,), check_node)
-        self.http = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, http_ca_files, check_http, self.clients)
-        self._period = MadeOfFiles([cert, key, ca], partial(_load_period, cert, key, ca))
-        watched = [cert, key, ca, *client_cas_by_setting.values()]
-        self._ca_validities = MadeOfFiles(watched, partial(_load_ca_validities, cert, key, ca, client_cas_by_setting))
+        self.replicas = self._contexts(ssl.PROTOCOL_TLS_SERVER, (ca,), check_node)
+        self.to_replicas = self._contexts(ssl.PROTOCOL_TLS_CLIENT, (ca,), check_node)
+        self.http = self._contexts(ssl.PROTOCOL_TLS_SERVER, http_ca_files, check_http, self.clients)
+        self._period = self._follow(partial(_load_period, ca))
+        self._ca_validities = self._follow(partial(_load_ca_validities, ca, client_cas_by_setting))
 
-        problem = "" if check_node is None else check_node(self.as_client.read().cert)
+        problem = "" if check_node is None else check_node(self._files.get().cert.pem)
         if problem:
             raise CertificateError(
                 f"the other nodes would reject {cert}, because {problem}: add one of its names to that setting on all "
                 "nodes, or issue a certificate with an allowed name"
             )
 
+    @classmethod
+    def of(cls, config: Config) -> Certificates | None:
+        """Return the certificates of a node, or None if it does not use TLS. Raises CertificateError."""
+        if config.tls.cert is None:
+            return None
+        return cls(config.tls, Expected(config.node, config.advertise_client.host))
+
+    def _follow(self, make: Callable[[InUse], Made]) -> MadeOfFiles[Made]:
+        """Cache an object that is built from the contents in use."""
+        return MadeOfFiles((), lambda: make(self._files.get()), self._files.get)
+
+    def _contexts(
+        self, side: int, ca_files: Sequence[Path], check: Check | None, clients: ClientCertificates | None = None
+    ) -> MadeOfFiles[ssl.SSLContext]:
+        return self._follow(partial(_context, side, ca_files, check, clients))
+
     def for_clients(self) -> MadeOfFiles[ssl.SSLContext]:
         """Return the contexts for a port that is not served by gRPC and accepts the same clients as the client port."""
-        return _contexts(
-            ssl.PROTOCOL_TLS_SERVER, self._cert, self._key, self.client_ca_files, self.check_client, self.clients
-        )
+        return self._contexts(ssl.PROTOCOL_TLS_SERVER, self.client_ca_files, self.check_client, self.clients)
 
     def for_grpc(self, *, http1: bool = False) -> MadeOfFiles[ssl.SSLContext]:
         """Return the contexts for a gRPC port. It applies `check_client` to each request, to report the reason.
@@ -91,21 +112,25 @@ class Certificates:
         With `http1`, the port also offers HTTP/1.1. It prefers HTTP/2, because some gRPC clients offer both.
         """
 
-        def make() -> ssl.SSLContext:
+        def make(files: InUse) -> ssl.SSLContext:
             context = _context(
-                ssl.PROTOCOL_TLS_SERVER,
-                self._cert,
-                self._key,
-                self.client_ca_files,
-                check=None,
-                clients=self.clients,
+                ssl.PROTOCOL_TLS_SERVER, self.client_ca_files, check=None, clients=self.clients, files=files
             )
             context.set_alpn_protocols(["h2", "http/1.1"] if http1 else ["h2"])
             context.options |= ssl.OP_NO_RENEGOTIATION
             forbid_resumption(context)
             return context
 
-        return MadeOfFiles([self._cert, self._key, *self.client_ca_files], make)
+        return self._follow(make)
+
+    def for_grpcio(self) -> MadeOfFiles[Pem]:
+        """Return this node's certificate and key, with the CAs of its clients."""
+
+        def make(files: InUse) -> Pem:
+            cas = b"\n".join(files.cas[file].pem for file in self.client_ca_files)
+            return Pem(cas, files.cert.pem, files.key.pem)
+
+        return self._follow(make)
 
     def expiry(self) -> float:
         """Return the earliest expiry of the node's certificate and its intermediate CAs, in seconds since 1970."""
@@ -177,31 +202,14 @@ def _ca_separation_problem(settings: Settings) -> str:
     return ""
 
 
-def _contexts(
-    side: int,
-    cert: Path,
-    key: Path,
-    ca_files: Sequence[Path],
-    check: Check | None,
-    clients: ClientCertificates | None = None,
-) -> MadeOfFiles[ssl.SSLContext]:
-    return MadeOfFiles([cert, key, *ca_files], partial(_context, side, cert, key, ca_files, check, clients))
-
-
 def _context(
-    side: int,
-    cert: Path,
-    key: Path,
-    ca_files: Sequence[Path],
-    check: Check | None,
-    clients: ClientCertificates | None,
+    side: int, ca_files: Sequence[Path], check: Check | None, clients: ClientCertificates | None, files: InUse
 ) -> ssl.SSLContext:
     context = ssl.SSLContext(side)
     context.check_hostname = False  # Peers are verified by node name instead; see `names_in`.
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    show(context, cert, key)
-    for ca_file in ca_files:
-        trust(context, ca_file)
+    files.load_into(context, ca_files)
+    if ca_files:
         context.verify_mode = ssl.CERT_REQUIRED
     if check is not None:
         enforce(context, check)
@@ -221,19 +229,17 @@ def _observe(context: ssl.SSLContext, clients: ClientCertificates) -> None:
     context.sslobject_class = Observed
 
 
-def _load_ca_validities(
-    cert: Path, key: Path, ca_file: Path, client_cas_by_setting: Mapping[str, Path]
-) -> dict[str, Validity]:
+def _load_ca_validities(ca_file: Path, client_cas_by_setting: Mapping[str, Path], files: InUse) -> dict[str, Validity]:
     """Return the root CA of the node's certificate, and the CA that lasts longest in each file for clients.
 
     The other CAs in these files may be retired. `ClientCertificates` finds those that a client still depends on.
     """
-    chain = parse(Tls(ca_file, cert, key).read().cert, cert)
-    trusted = cas_in(ca_file)
+    chain = parse(files.cert.pem, files.cert.path)
+    trusted = _parsed_cas(files.cas[ca_file])
     roots = [ca for ca in trusted if ca.issuer == ca.subject]
     path = path_to(roots, [*chain, *trusted])
     candidates = {"tls.ca": path[-1:]}  # The path ends with the root, and is empty if no root is trusted.
-    candidates |= {name: cas_in(file) for name, file in client_cas_by_setting.items()}
+    candidates |= {name: _parsed_cas(files.cas[file]) for name, file in client_cas_by_setting.items()}
     return {name: validity(max(cas, key=_end_of), CA_WARNING_S) for name, cas in candidates.items() if cas}
 
 
@@ -244,16 +250,13 @@ class _Period(NamedTuple):
     end: float
 
 
-def _load_period(cert: Path, key: Path, ca_file: Path) -> _Period:
+def _load_period(ca_file: Path, files: InUse) -> _Period:
     """Return the validity period of the certificate that expires first in the node's chain, without its root CA.
 
     An intermediate CA counts even if it is only in `ca_file`. Of several copies there, the longest-lasting one counts.
     """
-    pem = Tls(ca_file, cert, key).read()
-    chain = parse(pem.cert, cert)
-    unused = []
-    with suppress(CertificateError):  # OpenSSL accepts some CAs that `cryptography` cannot parse.
-        unused = [ca for ca in parse(pem.ca, ca_file) if ca.issuer != ca.subject]
+    chain = parse(files.cert.pem, files.cert.path)
+    unused = [ca for ca in _parsed_cas(files.cas[ca_file]) if ca.issuer != ca.subject]
 
     # Extend the chain with the intermediate CAs that are only in the CA file.
     while issuers := [ca for ca in unused if has_signed(ca, chain[-1])]:
@@ -262,6 +265,12 @@ def _load_period(cert: Path, key: Path, ca_file: Path) -> _Period:
 
     first = min(chain, key=_end_of)
     return _Period(first.not_valid_before_utc.timestamp(), first.not_valid_after_utc.timestamp())
+
+
+def _parsed_cas(held: Held) -> list[x509.Certificate]:
+    with suppress(CertificateError):  # OpenSSL accepts some CAs that `cryptography` cannot parse.
+        return parse(held.pem, held.path)
+    return []
 
 
 def _end_of(certificate: x509.Certificate) -> datetime:

@@ -50,7 +50,7 @@ class NameCheck:
     def _problem(self, client_cas: Sequence[x509.Certificate], chain: bytes) -> str:
         try:
             certificate, *intermediates = x509.load_pem_x509_certificates(chain)
-            names = _names(certificate)
+            names = names_of(certificate)
             if any(map(self._pattern.fullmatch, names)) or descends(certificate, client_cas, intermediates):
                 return ""
         except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
@@ -126,7 +126,8 @@ def _is_ca(certificate: x509.Certificate) -> bool:
     return any(isinstance(value, x509.BasicConstraints) and value.ca for value in values)
 
 
-def _names(certificate: x509.Certificate) -> list[str]:
+def names_of(certificate: x509.Certificate) -> list[str]:
+    """Return the common names and the DNS names of a certificate."""
     names = {str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)}
     for extension in certificate.extensions:
         if isinstance(extension.value, x509.SubjectAlternativeName):

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
-from functools import partial
 from math import inf
-from pathlib import Path
 from types import SimpleNamespace
 
 import grpc
@@ -14,7 +11,7 @@ from grpc_channelz.v1.channelz import ChannelzServicer
 from grpc_channelz.v1.channelz_pb2 import GetServerSocketsRequest, GetServersRequest
 
 from ostraka.clock import Clock, SystemWallClock
-from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls
+from ostraka.tls import GrpcCredentials, Pem
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.grpc.interceptor import Interceptor
 from ostraka_server.api.grpc.metered_stream import MeteredStreams
@@ -104,10 +101,7 @@ class _TlsConfiguration:
     """The TLS configuration of one port, which follows the certificate files."""
 
     def __init__(self, certificates: Certificates) -> None:
-        own = certificates.as_client
-        authorities = certificates.client_ca_files
-        files = MadeOfFiles([*own.files, *authorities], partial(_read_files, own, authorities))
-        self._latest = GrpcCredentials(files, _configuration_of, SystemWallClock())
+        self._latest = GrpcCredentials(certificates.for_grpcio(), _configuration_of, SystemWallClock())
         self.in_use = self._latest.get()
         """The configuration that gRPC was last given."""
 
@@ -116,11 +110,6 @@ class _TlsConfiguration:
         before = self.in_use
         self.in_use = self._latest.get()
         return None if self.in_use is before else self.in_use
-
-
-def _read_files(own: Tls, authorities: Iterable[Path]) -> Pem:
-    """Return this node's certificate and key, with the CAs of its clients."""
-    return own.read()._replace(ca=b"\n".join(Tls(authority).read().ca for authority in authorities))
 
 
 def _configuration_of(pem: Pem) -> grpc.ServerCertificateConfiguration:
