@@ -351,6 +351,9 @@ tests:
       - {series: 'up{job="ostraka", instance="n1"}', values: "1x80"}
       - {series: 'ostraka_certificate_expiry_timestamp_seconds{job="ostraka", instance="n1"}', values: "86400x80"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="disk_full"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="cpu_starved"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="files_deleted"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="would_not_restart"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="disk_hung"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="disk_slow"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="limit_reached"}', values: "0x9 1x70"}
@@ -367,6 +370,9 @@ tests:
         eval_time: 75m
         exp_samples:
           - {labels: '{alertname="OstrakaDiskFull"}', value: 1}
+          - {labels: '{alertname="OstrakaCpuStarved"}', value: 1}
+          - {labels: '{alertname="OstrakaFilesDeleted"}', value: 1}
+          - {labels: '{alertname="OstrakaWouldNotRestart"}', value: 1}
           - {labels: '{alertname="OstrakaDiskHung"}', value: 1}
           - {labels: '{alertname="OstrakaDiskSlow"}', value: 1}
           - {labels: '{alertname="OstrakaLimitReached"}', value: 1}

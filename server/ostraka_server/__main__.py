@@ -3,28 +3,33 @@
 # ruff: noqa: E402
 from __future__ import annotations
 
+import faulthandler
 import gc
+import signal
 
 from ostraka._shared.init_process import exit_on_sigterm
 
 exit_on_sigterm()  # This precedes the other imports, which take most of the startup time.
+faulthandler.register(signal.SIGUSR1, 2)  # The stacks go to standard error until the data directory is open.
 gc.disable()  # Imports create almost no garbage, and searching for it would take about 10 % of their time.
 
 import argparse
 import asyncio
 import logging
 import os
-import signal
+import sqlite3
 import sys
 from dataclasses import replace
 from functools import partial
 
+from ostraka._shared.background import Background
 from ostraka.parsing.paths import literal_reason, path
 from ostraka.tls import CertificateError
 from ostraka_server import logging_setup
 from ostraka_server.api import AddressMissing, PortTaken
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.disk.directory.data_directory import DirectoryInaccessible, DirectoryRefused
+from ostraka_server.disk.files_in_use import FilesInUse
 from ostraka_server.disk.log import LogError
 from ostraka_server.disk.store import StoreError, check_sqlite
 from ostraka_server.file_system import is_disk_full
@@ -36,6 +41,8 @@ from ostraka_server.node.endpoints import MachinePorts
 from ostraka_server.node.memory import available_bytes, usable_bytes
 from ostraka_server.node.node import Node
 from ostraka_server.node.reachability import obstacles
+from ostraka_server.node.rechecks import ConfigFile, Rechecks
+from ostraka_server.node.stacks import dump_stacks_into
 from ostraka_server.node.surroundings import this_machine
 from ostraka_server.paxos.formation import FormationError
 from ostraka_server.status.forecasts import of_cas_and_clients, of_memory
@@ -57,12 +64,15 @@ REFUSED = 4
 """The node cannot run until its configuration, ports or data directory are corrected."""
 
 
-def run(config: Config, *, serves_test_kit: bool = False) -> int:
-    """Run a node until it receives SIGTERM or SIGINT, and return the exit code for the process."""
+def run(config: Config, file: ConfigFile | None = None, *, serves_test_kit: bool = False) -> int:
+    """Run a node until it receives SIGTERM or SIGINT, and return the exit code for the process.
+
+    `file` is the source of `config`. The node reports it if that becomes invalid.
+    """
     output = NonBlockingHandler(STANDARD_ERROR)
     logging_setup.configure(config.logging.level, config.logging.format, output)
     try:
-        _run_event_loop(config, serves_test_kit)
+        _run_event_loop(config, file, serves_test_kit)
     except Exception as error:
         failure = _expected_failure(error)
         if failure is None:
@@ -74,7 +84,7 @@ def run(config: Config, *, serves_test_kit: bool = False) -> int:
     return OK
 
 
-def _run_event_loop(config: Config, serves_test_kit: bool) -> None:
+def _run_event_loop(config: Config, file: ConfigFile | None, serves_test_kit: bool) -> None:
     try:
         import uvloop
     except ImportError:  # uvloop is not available on every platform.
@@ -84,18 +94,26 @@ def _run_event_loop(config: Config, serves_test_kit: bool) -> None:
 
     check_sqlite()
     with runner:
-        runner.run(_run(config, serves_test_kit))
+        runner.run(_run(config, file, serves_test_kit))
 
 
 def _expected_failure(error: Exception) -> BaseException | None:
     """Return the error whose message explains why the node has stopped, or None if a traceback is needed."""
-    return error if isinstance(error, SETUP_ERRORS) else _disk_failure(error)
+    return error if isinstance(error, (*SETUP_ERRORS, OSError)) else _disk_failure(error)
 
 
 def _needs_operator(error: Exception) -> bool:
-    """Return whether a restart cannot help. An address or a volume can still appear, and disk space can be freed."""
-    is_temporary = isinstance(error, AddressMissing | DirectoryInaccessible) or is_disk_full(error)
+    """Return whether a restart cannot help. An address can still appear, and a volume can return or be enlarged."""
+    has_disk_failed = isinstance(error, LogError | StoreError) and _is_io_error(error.__cause__)
+    is_temporary = isinstance(error, AddressMissing | DirectoryInaccessible) or is_disk_full(error) or has_disk_failed
     return isinstance(error, SETUP_ERRORS) and not is_temporary
+
+
+def _is_io_error(error: BaseException | None) -> bool:
+    """Return whether a file could not be read or written, as opposed to having the wrong contents."""
+    if isinstance(error, sqlite3.Error):
+        return getattr(error, "sqlite_errorname", "").startswith(("SQLITE_IOERR", "SQLITE_READONLY", "SQLITE_CANTOPEN"))
+    return isinstance(error, OSError)
 
 
 def _disk_failure(error: BaseException) -> BaseException | None:
@@ -111,7 +129,7 @@ def _explain(error: BaseException, config: Config) -> str:
         return str(error)
     return (
         f"the disk of {config.data_dir} is full, so the node has stopped. Enlarge the disk or delete other files on "
-        "it, and start the node again. Do not delete files in the data directory"
+        "it, and start the node again. If it has free space, it lacks inodes. Do not delete files in the data directory"
     )
 
 
@@ -124,14 +142,20 @@ def _log_data_directory(config: Config) -> None:
         log.warning(what, extra=fields(data_dir=where, though=reason))
 
 
-async def _run(config: Config, serves_test_kit: bool) -> None:
+async def _run(config: Config, file: ConfigFile | None, serves_test_kit: bool) -> None:
     memory_bytes = config.limits.memory_bytes or available_bytes()
     config = replace(config, limits=replace(config.limits, memory_bytes=memory_bytes))
-    certificates = Certificates(config.tls) if config.tls.cert else None
-    node = Node(config, this_machine(config, certificates))
+    certificates = Certificates.of(config)
+    in_use = FilesInUse()
+    node = Node(config, this_machine(config, certificates, in_use))
     node.gateway.serves_test_kit = serves_test_kit
 
+    dump_stacks_into(config.data_dir)
+
+    # This thread is never joined, so that a file system that hangs does not delay the exit.
+    rechecks = Rechecks(config, file, in_use, node.surroundings.storage.runner("rechecks"), node.surroundings.clock)
     checks = node.status.monitor.checks
+    checks.append(rechecks.findings)
     checks.append(partial(of_memory, config.node, usable_bytes(config.limits.memory_bytes)))
     if certificates is not None:
         checks.append(partial(of_cas_and_clients, config.node, certificates, node.surroundings.wall))
@@ -146,7 +170,12 @@ async def _run(config: Config, serves_test_kit: bool) -> None:
 
     _log_data_directory(config)  # The first log line implies that the signal handlers are installed.
     _log_configuration_problems(config, certificates)
-    await node.run(MachinePorts(node, certificates))
+    background = Background()
+    background.start(rechecks.run())
+    try:
+        await node.run(MachinePorts(node, certificates))
+    finally:
+        await background.cancel()
 
 
 def _log_configuration_problems(config: Config, certificates: Certificates | None) -> None:
@@ -180,12 +209,14 @@ def main() -> int:
     parser.add_argument("--config", type=path, metavar="FILE", help="TOML file with the node's settings")
     parser.add_argument("--test-kit", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
+    load = partial(Config.from_sources, arguments.config, os.environ, {})
     try:
-        config = Config.from_sources(arguments.config, os.environ, {})
+        config = load()
     except ConfigError as error:
         sys.stderr.write(f"ostraka: {error}\n")
         return USAGE
-    return run(config, serves_test_kit=arguments.test_kit)
+    file = None if arguments.config is None else ConfigFile(arguments.config, load)
+    return run(config, file, serves_test_kit=arguments.test_kit)
 
 
 if __name__ == "__main__":

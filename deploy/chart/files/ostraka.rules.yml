@@ -195,6 +195,35 @@ groups:
           description: "Shards without a majority that has space reject new data. Enlarge the disk, or delete keys and then run `ostraka compact`."
           runbook: "docs/operate/runbook.md#ostrakadiskfull"
 
+      - alert: OstrakaCpuStarved
+        expr: ostraka_problem{kind="cpu_starved"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} lacks CPU time"
+          description: "Its process often cannot run, which delays its writes. Check its CPU limit, and the load of its host."
+          runbook: "docs/operate/runbook.md#ostrakacpustarved"
+
+      - alert: OstrakaFilesDeleted
+        expr: ostraka_problem{kind="files_deleted"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "Data files of {{ $labels.instance }} were deleted while it is running"
+          description: "Take a backup now, and restart no node before that. The running processes may have the last copy of the data."
+          runbook: "docs/operate/runbook.md#ostrakafilesdeleted"
+
+      - alert: OstrakaWouldNotRestart
+        expr: ostraka_problem{kind="would_not_restart"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} would not start or reconnect"
+          description: "Its certificates, its configuration or its data directory have a fault. `ostraka health` gives the reason. Do not restart it yet."
+          runbook: "docs/operate/runbook.md#ostrakawouldnotrestart"
+
       - alert: OstrakaDiskHung
         expr: ostraka_problem{kind="disk_hung"} == 1
         for: 15s

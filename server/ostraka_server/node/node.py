@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Iterator, Mapping
 from functools import partial
 from math import inf
 from typing import Protocol
@@ -69,6 +69,7 @@ from ostraka_server.status.forecasts import DiskTrend, TokenExpiry, of_upgrade
 from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.problems import (
+    Finding,
     ProblemMonitor,
     of_clock,
     of_disk,
@@ -81,6 +82,7 @@ from ostraka_server.status.problems import (
 )
 from ostraka_server.status.reporter import Reporter, ReportingPart
 from ostraka_server.status.serving import Serving
+from ostraka_server.status.stalls import Stalls
 from ostraka_server.status.top import ClusterTop
 
 WAITING_LOG_DELAY_S = 2.0
@@ -168,6 +170,7 @@ class Node:
         self._register(self.access)
 
         self._samples = CallSamples(self.gateway.tally, clock, surroundings.cpu_seconds)
+        self._stalls = Stalls(config.node, clock, surroundings.cpu_seconds)
         self.status = NodeStatus(
             config,
             self.peers,
@@ -362,7 +365,7 @@ class Node:
         name = self.config.node
         replicas = serving.replicas
         monitor.checks += (
-            partial(of_disk, name, replicas),
+            partial(self._of_disk_or_cpu, replicas),
             partial(of_stragglers, name, replicas),
             partial(of_scrubs, name, replicas),
             partial(of_clock, name, self.clocks),
@@ -377,6 +380,10 @@ class Node:
         monitor.watch_limit("streams_max", "streams", lambda: self.services.exchange.streams_rejected)
         monitor.watch_limit("watches_max", "watches", lambda: self.gateway.watches_rejected)
         return monitor
+
+    def _of_disk_or_cpu(self, replicas: Replicas) -> Iterator[Finding]:
+        self._stalls.note_log(replicas.log.sequence)
+        return self._stalls.attribute(of_disk(self.config.node, replicas), replicas.disk.speed.long_sync_s)
 
     def _recovery_for(self, serving: Serving) -> Recovery:
         return Recovery(
@@ -582,6 +589,7 @@ class Node:
             running.recovery.run,
             running.checker.run,
             self._configure_monitor(serving).run,
+            self._stalls.run,
             self.access.run,
             running.editor.run,
             running.etcd.run,

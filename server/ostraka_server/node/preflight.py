@@ -1,5 +1,7 @@
 """Checks a node's files and addresses for `ostraka serve --check`, without changing them or listening on a port.
 
+A running node repeats these checks (`rechecks.py`).
+
 It calls the checks of the startup, but creates and locks nothing, so it also works next to a running node. It does not
 read the log or the stores, and does not notice a port that is in use.
 `tests/e2e/operations/test_check_and_start.py` compares it with a real start and a request to join.
@@ -19,7 +21,7 @@ from ostraka_server.api.grpc.server import check_address
 from ostraka_server.config import Config
 from ostraka_server.disk.directory import data_directory
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
-from ostraka_server.disk.directory.disk_reserve import free_bytes
+from ostraka_server.disk.directory.disk_reserve import free_bytes, inode_shortage
 from ostraka_server.disk.log.acceptor import LOG_MISSING
 from ostraka_server.disk.log.format import segment_numbers
 from ostraka_server.disk.store import StoreError, check_sqlite
@@ -31,6 +33,9 @@ from ostraka_server.status.forecasts import of_cas_and_clients, of_memory
 from ostraka_server.status.problems import of_certificate, of_split_settings
 from ostraka_server.tls.certificates import Certificates, shared_ca_problem
 
+Check = Callable[[Config], Iterable[str]]
+"""Yields its warnings, and raises its error."""
+
 
 class Result(NamedTuple):
     """The findings of the check. A node with errors cannot start, or other nodes or clients cannot use it."""
@@ -40,21 +45,25 @@ class Result(NamedTuple):
 
 
 def check(config: Config) -> Result:
-    """Run every check, so that one run reports all errors. Each check yields its warnings, and raises its error."""
+    """Run every check, so that one run reports all errors."""
+    return _run(config, [_check_directory, _check_etcd_limits, _check_admin_token])
+
+
+def restart_errors(config: Config, *, with_directory: bool) -> list[str]:
+    """Return the errors that would keep a running node from starting again as the same node, or from connecting."""
+    return _run(config, [_check_own_directory] if with_directory else []).errors
+
+
+def _run(config: Config, further_checks: Iterable[Check]) -> Result:
+    """Run the common checks and these further ones."""
     result = Result([], [])
     certificates = None
     try:
-        certificates = Certificates(config.tls) if config.tls.cert else None
+        certificates = Certificates.of(config)
     except CertificateError as error:
         result.errors.append(str(error))
 
-    checks: list[Callable[[Config], Iterable[str]]] = [
-        _check_directory,
-        partial(_check_certificates, certificates),
-        _check_host,
-        _check_etcd_limits,
-        _check_admin_token,
-    ]
+    checks: list[Check] = [*further_checks, partial(_check_certificates, certificates), _check_host]
     checks += (partial(_check_listen_address, setting) for setting in LISTEN_SETTINGS)
     for run_check in checks:
         try:
@@ -82,6 +91,15 @@ def _check_directory(config: Config) -> Iterator[str]:
     free = free_bytes(nearest_existing)
     if free < config.limits.disk_reserve_bytes + config.log.segment_bytes:
         yield f"the disk of {path} has only {free >> 20:,} MiB free, so the node would reject new data: enlarge it"
+    if shortage := inode_shortage(nearest_existing):
+        yield shortage
+
+
+def _check_own_directory(config: Config) -> Iterable[str]:
+    path = config.data_dir.absolute()
+    if data_directory.inspect(path, cluster=config.cluster, node=config.node) is None:
+        raise DirectoryRefused(f"{path} holds no data: correct the data_dir setting, or mount the node's volume")
+    return _check_directory(config)
 
 
 def _check_certificates(certificates: Certificates | None, config: Config) -> Iterator[str]:

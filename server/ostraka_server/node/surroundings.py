@@ -11,6 +11,7 @@ from ostraka.transport import Transport
 from ostraka.transport.grpc import GrpcTransport
 from ostraka_server.config import Config
 from ostraka_server.disk.directory.storage import FileStorage, Storage
+from ostraka_server.disk.files_in_use import FilesInUse
 from ostraka_server.peers.sockets import Sockets, TcpSockets
 from ostraka_server.tls.certificates import Certificates
 
@@ -31,14 +32,14 @@ class Surroundings:
     """Returns the CPU time that this process has used. The default always returns 0."""
 
 
-def this_machine(config: Config, certificates: Certificates | None) -> Surroundings:
+def this_machine(config: Config, certificates: Certificates | None, in_use: FilesInUse | None = None) -> Surroundings:
     """Return the real environment. Call this on the node's event loop. `certificates` is None without TLS."""
     clock = BootClock()
     return Surroundings(
         clock=clock,
         wall=SystemWallClock(),
         random=SystemRandom(),
-        storage=FileStorage(config.data_dir),
+        storage=FileStorage(config.data_dir, in_use),
         sockets=TcpSockets(clock, certificates),
         clients=GrpcTransport(tls=certificates.as_client if certificates else None),
         cpu_seconds=cpu_seconds,

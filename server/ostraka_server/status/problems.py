@@ -83,10 +83,13 @@ class Kind(StrEnum):
     SHARDS_RUNNING_OUT = auto()
     SPLIT_THRESHOLD_LOW = auto()
     SCRUB_POSTPONED = auto()
+    WOULD_NOT_RESTART = auto()
+    FILES_DELETED = auto()
+    CPU_STARVED = auto()
 
     def problem(self, message: str, summary: str, instance: bytes | str = "") -> Finding:
-        """Build a problem of this kind. Only a full, hung or slow disk makes the cluster degraded."""
-        degrades = self in (Kind.DISK_FULL, Kind.DISK_HUNG, Kind.DISK_SLOW)
+        """Build a problem of this kind. Most are warnings, which do not make the cluster degraded."""
+        degrades = self in (Kind.DISK_FULL, Kind.DISK_HUNG, Kind.DISK_SLOW, Kind.FILES_DELETED)
         return Finding(self, message, summary, instance, warning=not degrades)
 
 
@@ -128,10 +131,10 @@ class ProblemMonitor:
 
     def _log_changes(self, problems: Sequence[Finding]) -> None:
         for problem in problems:
-            # Other messages contain changing figures, so only those of limits and quotas identify a new problem.
-            is_limit = problem.kind in (Kind.LIMIT_REACHED, Kind.QUOTA_EXCEEDED)
-            is_new_limit = is_limit and problem.message not in self._previous_messages
-            if problem.kind not in self._previous_kinds or is_new_limit:
+            # Other messages contain changing figures, so only these identify a new problem.
+            has_fixed_message = problem.kind in (Kind.LIMIT_REACHED, Kind.QUOTA_EXCEEDED, Kind.WOULD_NOT_RESTART)
+            is_new_instance = has_fixed_message and problem.message not in self._previous_messages
+            if problem.kind not in self._previous_kinds or is_new_instance:
                 level = logging.WARNING if problem.warning else logging.ERROR
                 log.log(level, "problem found", extra=fields(kind=problem.kind, why=problem.message))
 

@@ -20,7 +20,7 @@ def ran(monkeypatch: pytest.MonkeyPatch) -> list[Config]:
     """The configurations with which a node was run."""
     ran: list[Config] = []
 
-    def run(config: Config) -> int:
+    def run(config: Config, file: object) -> int:
         ran.append(config)
         return 4
 

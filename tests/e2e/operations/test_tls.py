@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 from pathlib import Path
 
 import pytest
 
 from ostraka.checking import Outcome
+from ostraka_server.node.rechecks import INTERVAL_S, TOLERATED_S
 from tests.certificates import EXPIRED, create_certs
 from tests.e2e.checkers.history_check import prove
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.harness import Cluster, configured, connection_error, tool, until
+from tests.e2e.reader import examples
 from tests.e2e.workloads.load import BACKGROUND_PAUSE_S, Load
+from tests.repo.sources import ROOT
 
 pytestmark = pytest.mark.e2e
 
@@ -122,3 +126,39 @@ def test_certificates_are_replaced_under_load_and_no_call_is_lost(tmp_path: Path
     with configured(tmp_path / "cluster", settings=aging, certs=certs) as cluster:
         cluster.start()
         asyncio.run(rotate())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ["builtin", "grpcio"])
+def test_the_guide_replaces_the_cas_under_load_without_a_warning(engine: str, tmp_path: Path) -> None:
+    certs = create_certs(tmp_path / "certs", *NODES, clients=("shop",))
+    own = {"cert": certs / "shop.crt", "key": certs / "shop.key"}
+    old = shutil.copytree(certs, tmp_path / "old")
+    section = (ROOT / "docs/operate/tls.md").read_text().partition("## Replace a CA")[2].partition("\n## ")[0]
+    steps = examples(section)
+    assert len(steps) == 3
+
+    async def replace_cas() -> None:
+        async with cluster.client(**own) as client:
+            await cluster.until_ready(client)
+            load = Load(client, "rotating/", callers=10, pause_s=BACKGROUND_PAUSE_S)
+            async with load:
+                for step in steps:
+                    script = f'ostraka() {{ "{OSTRAKA}" "$@"; }}; cd "{tmp_path}"\n{step.code}'
+                    await asyncio.to_thread(output, "bash", "-ec", script)
+                    await load.run(INTERVAL_S + TOLERATED_S + 1)
+            failed = [each for each in load.history.operations() if each.outcome is not Outcome.OK]
+            assert not failed, f"{len(failed)} calls did not succeed, such as {failed[:3]}"
+            assert not any("would not start" in member.log_text() for member in cluster)
+
+            # A restarted node makes new connections to the others.
+            cluster["n1"].kill()
+            cluster["n1"].start()
+            await cluster.until_ready(client)
+        assert "rejected the certificate" in await error_with(cluster, cert=old / "shop.crt", key=old / "shop.key")
+
+    aging = settings(certs, f"[limits]\nconnection_age_ms = {AGE_MS}\n")
+    with_engine = ("env", f"OSTRAKA_RPC_ENGINE={engine}")
+    with configured(tmp_path / "cluster", settings=aging, certs=certs, wrapper=lambda node: with_engine) as cluster:
+        cluster.start()
+        asyncio.run(replace_cas())

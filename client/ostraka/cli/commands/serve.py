@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 
 import click
@@ -30,15 +31,17 @@ def _serve(config: Path | None, check: bool, **flags: str | None) -> int:
 
     texts = {setting.key: flags[setting.key.replace(".", "_")] for setting in Config.describe()}
     overrides = {key: text for key, text in texts.items() if text is not None}
+    load = partial(Config.from_sources, config, os.environ, overrides)
     try:
-        node = Config.from_sources(config, os.environ, overrides)
+        node = load()
     except ConfigError as error:
         raise click.UsageError(str(error)) from error
     if check:
         return _check(node)
     from ostraka_server.__main__ import run
+    from ostraka_server.node.rechecks import ConfigFile
 
-    return run(node)
+    return run(node, None if config is None else ConfigFile(config, load))
 
 
 def _check(config: Config) -> int:

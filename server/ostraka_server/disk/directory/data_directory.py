@@ -58,6 +58,13 @@ class DataDirectory:
     @classmethod
     def open(cls, path: Path, *, cluster: str, node: str, groups: tuple[int, ...], random: Random) -> DataDirectory:
         """Open the directory, and initialize it if it is empty or missing. Raises DirectoryRefused."""
+        try:
+            return cls._open(path, cluster, node, groups, random)
+        except OSError as error:  # A volume that has failed still passes the check of the permissions.
+            raise _inaccessible(path, error) from error
+
+    @classmethod
+    def _open(cls, path: Path, cluster: str, node: str, groups: tuple[int, ...], random: Random) -> DataDirectory:
         _check_access(path)
         _create_directory(path)
         lock = _acquire_lock(path)
@@ -92,15 +99,21 @@ def inspect(path: Path, *, cluster: str, node: str) -> Announcement | None:
 
     Returns None if the directory would be initialized. Raises DirectoryRefused.
     """
-    _check_access(path)
     try:
+        _check_access(path)
         if (path / IDENTITY_FILE).exists():
             return _load(path / IDENTITY_FILE, cluster, node)
         if path.exists():
             _reject_leftovers(path)
     except OSError as error:
-        raise DirectoryRefused(f"cannot read {error.filename}: {error.strerror}") from error
+        raise _inaccessible(path, error) from error
     return None
+
+
+def _inaccessible(path: Path, error: OSError) -> DirectoryInaccessible:
+    return DirectoryInaccessible(
+        f"cannot use {error.filename or path} ({error.strerror}): check the volume, its permissions and the kernel log"
+    )
 
 
 def _check_access(path: Path) -> None:

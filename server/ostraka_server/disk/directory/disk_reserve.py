@@ -24,6 +24,10 @@ CHECK_INTERVAL_S = 0.5
 FLOOR_BYTES_MAX = 128 << 20
 """Half of the configured reserve counts toward `DiskReserve.floor_bytes`, but no more than this."""
 
+INODES_WANTED_MIN = 64
+INODES_WANTED_MAX = 10_000
+"""A node wants 10 % of the inodes to be free, within these bounds. It needs about three for each replica."""
+
 log = logging.getLogger("ostraka.disk")
 
 
@@ -31,6 +35,22 @@ def free_bytes(directory: Path) -> int:
     """Return the bytes available to an unprivileged user on the directory's file system. This function blocks."""
     status = os.statvfs(directory)
     return status.f_bavail * status.f_frsize
+
+
+def inode_shortage(directory: Path) -> str:
+    """Describe a lack of inodes on the directory's file system, with its remedy, or return "". This function blocks.
+
+    This is not a part of the reserve, because neither rejecting writes nor discarding history frees an inode.
+    """
+    status = os.statvfs(directory)
+    has_limit = status.f_files > 0 and status.f_favail >= 0  # Btrfs and many network file systems report none.
+    wanted = min(max(status.f_files // 10, INODES_WANTED_MIN), INODES_WANTED_MAX)
+    if not has_limit or status.f_favail >= wanted:
+        return ""
+    return (
+        f"the file system of {directory} has fewer than {wanted:,} free inodes, and a node stops when it cannot create "
+        "a file: delete the files of other programs (see `df -i`), or enlarge the volume"
+    )
 
 
 class DiskReserve:

@@ -12,6 +12,8 @@ from ostraka_server.config import Config
 from ostraka_server.disk.directory import rollback_guard
 from ostraka_server.disk.directory.data_directory import DataDirectory, write_atomically
 from ostraka_server.disk.directory.disk_reserve import free_bytes
+from ostraka_server.disk.directory.watched_log import WatchedLog
+from ostraka_server.disk.files_in_use import FilesInUse
 from ostraka_server.disk.log import AcceptorLog, LogConfig
 from ostraka_server.disk.log.files import LogDirectory, PosixDirectory
 from ostraka_server.disk.store import ConnectionFactory, FileFactory
@@ -107,17 +109,24 @@ class Storage(Protocol):
 class FileStorage:
     """A `Storage` that uses files in the data directory, and one thread for each kind of blocking work."""
 
-    def __init__(self, data_dir: Path) -> None:
+    def __init__(self, data_dir: Path, in_use: FilesInUse | None = None) -> None:
+        """With `in_use`, the log and the stores record their files in it, and the log's stay open for the process."""
         self.path = data_dir
+        self._in_use = in_use
+        self._log: LogDirectory | None = None
 
     def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> DataDirectory:
         return DataDirectory.open(self.path, cluster=cluster, node=node, groups=tuple(groups), random=random)
 
     def log(self) -> LogDirectory:
-        return PosixDirectory(self.path / "log")
+        if self._in_use is None:
+            return PosixDirectory(self.path / "log")
+        if self._log is None:
+            self._log = WatchedLog(self.path / "log", self._in_use)
+        return self._log
 
     def store(self, group: int) -> ConnectionFactory:
-        return FileFactory(self.path / f"group-{group}.db")
+        return FileFactory(self.path / f"group-{group}.db", in_use=self._in_use)
 
     def seen_logs(self) -> dict[str, int]:
         return rollback_guard.load(self.path)

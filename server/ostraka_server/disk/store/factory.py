@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ostraka_server import file_system
+from ostraka_server.disk.files_in_use import FilesInUse
 from ostraka_server.disk.store.layout import SMALL_THRESHOLDS, Thresholds
 from ostraka_server.disk.store.pinning import PinnedImage, SharedFile
 from ostraka_server.disk.store.prefetching import Prefetcher
@@ -175,10 +176,11 @@ class FileFactory:
     is_short_of_space = False
     thresholds = Thresholds()
 
-    def __init__(self, path: Path, *, page_bytes: int = PAGE_BYTES) -> None:
+    def __init__(self, path: Path, *, page_bytes: int = PAGE_BYTES, in_use: FilesInUse | None = None) -> None:
         """Create a factory of connections to a store's SQLite file. `page_bytes` applies only if the file is new."""
         self._path = path
         self._page_bytes = page_bytes
+        self._in_use = in_use or FilesInUse()
         self._file: SharedFile | None = None
         """The descriptor that pinned images read. It stays open until the file is replaced or deleted."""
         self.name = str(path)
@@ -194,10 +196,23 @@ class FileFactory:
     def connect(self) -> StoreConnections:
         writer = self._connect_writer()
         try:
+            writer.execute("PRAGMA schema_version").fetchall()  # The first read creates the WAL.
+            for path in self._data_files:
+                self._in_use.add(path)
             return StoreConnections(writer, self._connect_reader())
         except BaseException:
             writer.close()
             raise
+
+    @property
+    def _data_files(self) -> tuple[Path, Path]:
+        return self._path, Path(f"{self._path}-wal")
+
+    def _release_files(self) -> None:
+        """Prepare to delete or replace the store's files."""
+        self._file = None
+        for path in self._data_files:
+            self._in_use.discard(path)
 
     def prefetcher(self) -> Prefetcher:
         return Prefetcher(self._connect_reader)
@@ -224,7 +239,13 @@ class FileFactory:
     def committed(self, writer: sqlite3.Connection) -> None:
         if self.is_short_of_space and self.wal_size > self.slack_allowed:
             self.shrink(writer)
-        elif self._wal_is_long():
+            return
+
+        try:
+            is_long = self._wal_is_long()
+        except (FileNotFoundError, PermissionError):
+            is_long = True  # SQLite still has the file open, and the node must keep running until a backup is taken.
+        if is_long:
             self.save(writer)
 
     def _wal_is_long(self) -> bool:
@@ -251,9 +272,10 @@ class FileFactory:
         return not busy and bool(frames == copied)
 
     def sync_wal(self) -> None:
-        with open(f"{self._path}-wal", "r+b", buffering=0) as wal:
+        # A deleted file cannot be made durable, and stopping the node would lose its contents. `health` reports it.
+        with suppress(FileNotFoundError), open(f"{self._path}-wal", "r+b", buffering=0) as wal:
             file_system.sync(wal.fileno())
-        self._sync_directory()
+            self._sync_directory()
 
     def shrink(self, writer: sqlite3.Connection) -> bool:
         (timeout_ms,) = writer.execute("PRAGMA busy_timeout").fetchone()
@@ -334,7 +356,7 @@ class FileFactory:
 
     def set_aside(self, suffix: str = "damaged") -> None:
         kept = self._sibling_path(suffix)
-        self._file = None
+        self._release_files()
         # The database goes last, because an orphaned WAL would be replayed into the next store.
         for part in ("-shm", "-wal", ""):
             Path(f"{kept}{part}").unlink(missing_ok=True)
@@ -343,7 +365,7 @@ class FileFactory:
         self._sync_directory()
 
     def remove(self) -> None:
-        self._file = None
+        self._release_files()
         self.clean()
         for part in ("-shm", "-wal", ""):  # The database goes last, as in `set_aside`.
             Path(f"{self._path}{part}").unlink(missing_ok=True)
@@ -351,7 +373,7 @@ class FileFactory:
 
     def replace(self, image: Image) -> None:
         assert isinstance(image, FileImage)
-        self._file = None
+        self._release_files()
         for leftover in ("-wal", "-shm"):  # These remain if the file is pinned, or if closing the store failed.
             Path(f"{self._path}{leftover}").unlink(missing_ok=True)
         image.path.rename(self._path)
@@ -495,5 +517,5 @@ def _format_if_new(connection: sqlite3.Connection, page_bytes: int) -> None:
 def _size_of(path: Path) -> int:
     try:
         return path.stat().st_size
-    except FileNotFoundError:
+    except (FileNotFoundError, PermissionError):
         return 0

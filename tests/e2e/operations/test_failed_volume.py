@@ -1,0 +1,42 @@
+"""A start on a failed volume exits with 1, so that a process manager tries again. Only wrong contents are final."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from ostraka._devcluster.ports import reserved
+from tests.e2e.commands import run
+
+PROGRAM = """
+import errno, os, sqlite3, sys
+from ostraka_server import __main__ as node, file_system
+from ostraka_server.config import Config
+
+def fail(*arguments, **options):
+    if sys.argv[2] == "sqlite3.connect":
+        error = sqlite3.OperationalError("disk I/O error")
+        error.sqlite_errorcode = sqlite3.SQLITE_IOERR_WRITE
+        error.sqlite_errorname = "SQLITE_IOERR_WRITE"
+        raise error
+    raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+
+node.check_sqlite = lambda: None
+module, name = sys.argv[2].split(".")
+setattr(globals()[module], name, fail)
+flags = {"cluster": "c", "node": "n1", "data_dir": sys.argv[1], "members": f"n1={sys.argv[3]}/{sys.argv[4]}"}
+flags |= {"listen_replica": sys.argv[3], "listen_client": sys.argv[4], "listen_http": "127.0.0.1:0"}
+sys.exit(node.run(Config.from_sources(None, {}, flags)))
+"""
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.parametrize("failing", ["file_system.sync", "file_system.allocate", "sqlite3.connect"])
+def test_an_io_error_at_any_step_of_a_start_is_temporary(failing, tmp_path):
+    with reserved(2) as ports:
+        addresses = [f"127.0.0.1:{port}" for port in ports]
+        result = run(sys.executable, "-c", PROGRAM, str(tmp_path / "data"), failing, *addresses)
+    assert result.returncode == 1, result.stderr
+    assert result.stderr.splitlines()[-1].startswith("ostraka: ") and "Traceback" not in result.stderr
