@@ -27,8 +27,9 @@ ATTEMPT_ROUND_TRIPS = 13
 release 2. The stage may wait 5 for the claims of a transfer. One more covers the processing."""
 YIELD_ROUND_TRIPS = 10
 """An attempt that yields to an older transfer (rule X13): a stage, its wait, the abort, and the backoff."""
-TRANSFER_ROUND_TRIPS = 4 + 3 * (ATTEMPT_ROUND_TRIPS - 1)
-"""A transfer fails without waiting, yields twice and then has priority. Each of those three waits for one position."""
+TRANSFER_ROUND_TRIPS = ATTEMPT_ROUND_TRIPS + 2 + 1 + 5
+"""A transfer fails or yields only while the one position that is older than it is running. Its last attempt has a stage
+and a commit, and may wait for the claims of one younger position."""
 
 
 def key(shard: int, name: str = "a") -> str:
@@ -107,6 +108,19 @@ def test_positions_and_writers_do_not_hold_each_other_up(monkeypatch: pytest.Mon
     run(scenario, paxos=FAR)
 
 
+def test_back_to_back_positions_delay_a_writer_of_three_shards_only_once() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await far_apart(cluster)
+        writes = [
+            partial(client.txn, then=[Put(key(shard, f"writer {first}"), "") for shard in range(first, 9, 3)])
+            for first in range(3)
+        ]
+        _, _, *of_writes = await round_trips(cluster, client.position, client.position, *writes)
+        assert max(of_writes) < TRANSFER_ROUND_TRIPS + 2, "the second participant adds a stage"
+
+    run(scenario, paxos=FAR)
+
+
 def test_the_steps_around_a_cut_do_not_visit_one_shard_after_another() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await far_apart(cluster)
@@ -139,6 +153,6 @@ def test_overlapping_wide_transactions_neither_deadlock_nor_starve_others() -> N
             partial(client.txn, then=[Put(key(shard, "b"), "0") for shard in range(first, SHARDS)]) for first in (0, 2)
         ]
         longest = await round_trips(cluster, client.position, client.position, *writes, *transfers(client)[:3])
-        assert max(longest) < 70
+        assert max(longest) < 3 * ATTEMPT_ROUND_TRIPS, "the three kinds of wide request take turns"
 
     run(scenario, paxos=FAR)

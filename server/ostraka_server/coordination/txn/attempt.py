@@ -42,8 +42,8 @@ from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.levels import Level
 from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
 
-ORDERED_MAX = 3
-"""The number of participants that an attempt may stage one after another. A transaction with more is *wide*."""
+NARROW_MAX = 3
+"""A transaction with more participants is *wide*."""
 
 
 class AttemptRun(Run):
@@ -68,22 +68,26 @@ class AttemptRun(Run):
         *,
         waits: bool,
         has_priorities: bool,
+        conflict_at: bytes = b"",
         on_staged: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up one attempt to commit a cross-shard transaction with two-phase commit.
 
         If `waits` is set, the attempt waits for conflicting transactions instead of aborting. `has_priorities` says
-        whether the shards are expected to resolve such waits by priority.
+        whether the shards are expected to resolve such waits by priority. `conflict_at` is that of an earlier attempt.
         `on_staged` is called when all parts are staged, before the commit is sent.
         """
         super().__init__(shards, call, attempt, plan.slices, plan.participants)
         self._plan = plan
         self._waits = waits
+        self._earlier_conflict_at = conflict_at
         self._on_staged = on_staged
         self.has_priorities = has_priorities
         """Becomes false if a shard has not been upgraded far enough for priorities, or for `Attempt.is_read`."""
-        self.holds_nothing = False
+        self._holds_nothing = False
         """Whether the attempt has sent nothing but a single stage that waits, and so has no claims yet."""
+        self.conflict_at = b""
+        """The first key of the last participant in which the stage met a claim, or empty if there is none."""
         self.contended_key = b""
         """A key for which a participant has rejected the stage, because another transaction was using it."""
         self._responses: dict[int, StageResponse] = {}
@@ -100,14 +104,14 @@ class AttemptRun(Run):
         # In the first phase, every shard except the anchor checks its compares and claims its keys.
         rounds = self._rounds()
         begins_with_one_shard = bool(rounds) and len(rounds[0]) == 1
-        self.holds_nothing = self._waits and begins_with_one_shard
+        self._holds_nothing = self._waits and begins_with_one_shard
         for indexes in rounds:
             failure = await self._stage_all(indexes)
             if failure is not None:
                 if isinstance(failure, Reply) and self._must_save(failure):
                     return await self._confirm_rejection(failure)
                 return failure
-            self.holds_nothing = False
+            self._holds_nothing = False
         if self._is_abandoned:
             return RetryReason.MOVED
 
@@ -147,15 +151,19 @@ class AttemptRun(Run):
         participants = self._plan.participants
         if not self._waits:  # An attempt that never waits cannot deadlock, so it needs no order.
             return [participants]
-        if not (self.attempt.priority_ms and is_wide(self._plan)):
-            # A fixed order prevents deadlocks. It is descending, because the anchor has the lowest key and comes last.
+        if not self.attempt.priority_ms:
+            # The shards lack priorities, so a fixed order prevents deadlocks. It is descending, because the anchor has
+            # the lowest key and comes last.
             return [[index] for index in reversed(participants)]
 
-        # A wide transaction would hold its first claims for one round per shard. Its priority replaces the order.
-        if self._call.is_read:
+        # An attempt that has no claims yet may wait for an older one. If the users of a key begin with its shard, they
+        # therefore form a queue, instead of aborting each other.
+        up_to_conflict = [index for index in participants if self._slices[index].start <= self._earlier_conflict_at]
+        if not up_to_conflict and self._call.is_read:
             return [participants]
-        # Writers of the same keys queue at their last shard, instead of aborting each other in all shards.
-        return [participants[-1:], participants[:-1]]
+        first = (up_to_conflict or participants)[-1:]
+        others = [index for index in participants if index not in first]
+        return [indexes for indexes in (first, others) if indexes]
 
     async def _stage_all(self, indexes: Sequence[int]) -> Reply | RetryReason | None:
         """Stage several parts concurrently, and return the first failure, if there is one."""
@@ -183,7 +191,7 @@ class AttemptRun(Run):
         assert bounds is not None, "a participating shard's part of a transaction must have keys"
         start, end = bounds.start, bounds.end or b""
         request = StageRequest(attempt=self.attempt, part=part, waits=self._waits, start=start, end=end)
-        request.holds_nothing = self.holds_nothing and self.has_priorities
+        request.holds_nothing = self._holds_nothing and self.has_priorities
 
         # The part is recorded before it is sent, so that it is also aborted if the call ends before the response.
         deletes_range = any(operation.delete.range_end for operation in part.operations)
@@ -224,6 +232,7 @@ class AttemptRun(Run):
             return RetryReason.MOVED
 
         if is_claimed(reply):
+            self.conflict_at = max(self.conflict_at, self._slices[index].start)
             self.contended_key = reply.error.detail.key or self.contended_key
 
         failure = retry_reason_or_error(reply)
@@ -390,5 +399,5 @@ class AttemptRun(Run):
 
 
 def is_wide(plan: TxnPlan) -> bool:
-    """Return whether a transaction has too many participants to stage them one after another."""
-    return len(plan.participants) > ORDERED_MAX
+    """Return whether a transaction has so many participants that it will probably meet a claim in one of them."""
+    return len(plan.participants) > NARROW_MAX

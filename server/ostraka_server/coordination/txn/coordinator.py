@@ -45,9 +45,6 @@ RETRY_BACKOFF = Backoff(0.005, 0.1)
 The first of them also precedes the next attempt after a split or a change of leader.
 """
 
-YIELDS_MAX = 2
-"""How often a transaction yields its claims to others before it gets a priority itself."""
-
 
 class TransactionStats:
     """Counts the cross-shard transactions that this node has coordinated since it started."""
@@ -68,12 +65,9 @@ class _Retries:
     The first attempt is optimistic: it guesses that all compares are true, and aborts if it meets a claim. Only a read
     of many shards waits from the start, because it would nearly always meet one.
 
-    A *claim* is another transaction's hold on a key (`attempt.py`). Conflicts escalate a transaction in two steps:
-
-    1. After the first conflict, its attempts wait for claims (`waits`). They may still have to *yield*, that is,
-       abort in favor of a transaction with a higher priority.
-    2. After it has yielded its claims `YIELDS_MAX` times, its attempts have a priority themselves, which is
-       `began_ms`. A wide transaction (`is_wide`) has a priority as soon as it waits.
+    A *claim* is another transaction's hold on a key (`attempt.py`). After the first conflict, the attempts wait for
+    claims, and have the priority `began_ms`. They may still have to *yield*, that is, abort in favor of an older
+    transaction.
     """
 
     guesses: Sequence[bool] = ()
@@ -85,10 +79,10 @@ class _Retries:
     """False once a shard has turned out to lack the feature level for priorities."""
     began_ms: int = 0
     """The Unix time of the first attempt, or 0 before it."""
+    conflict_at: bytes = b""
+    """A key of the participant in which the latest conflict occurred. The next attempt queues there first."""
     yields: int = 0
-    """The number of attempts that have released their claims for a transaction of a higher priority."""
-    pauses: int = 0
-    """The number of attempts that have yielded, with or without claims. The backoff grows with it."""
+    """The number of attempts that have yielded. The backoff grows with it."""
 
     def choose_priority(self, attempt: Attempt, call: Call, plan: TxnPlan, anchor: Group) -> None:
         """Give the next attempt a priority if it needs one, which also sets `waits`. Mark it if it is a read."""
@@ -100,8 +94,7 @@ class _Retries:
             return
 
         # A wide read nearly always meets a writer, so an attempt that does not wait would be wasted.
-        expects_conflict = self.waits or call.is_read
-        if self.yields >= YIELDS_MAX or (expects_conflict and is_wide(plan)):
+        if self.waits or (call.is_read and is_wide(plan)):
             attempt.priority_ms = self.began_ms
             self.waits = True
         attempt.is_read = call.is_read and anchor.machine.level >= Level.RELEASE_0_5
@@ -254,6 +247,7 @@ class Coordinator:
                 attempt,
                 waits=retries.waits,
                 has_priorities=retries.has_priorities,
+                conflict_at=retries.conflict_at,
                 on_staged=partial(self._shared_reads.note_commit, call),
             )
             outcome = await self._run(call, run, anchor)
@@ -269,15 +263,16 @@ class Coordinator:
                 retries.wrong_guesses += 1
                 retries.guesses = self._next_guesses(plan.guesses, run.guesses, retries.wrong_guesses)
             retries.has_priorities = run.has_priorities
+            retries.conflict_at = run.conflict_at or retries.conflict_at
             if run.contended_key:
                 self._contended_keys[call] = run.contended_key
-            await self._pause_before_retry(retries, run, outcome, aborting)
+            await self._pause_before_retry(retries, outcome, aborting)
         return self._timeout_without_effect(call)
 
     async def _pause_before_retry(
-        self, retries: _Retries, run: AttemptRun, reason: RetryReason, aborting: asyncio.Task[bool] | None
+        self, retries: _Retries, reason: RetryReason, aborting: asyncio.Task[bool] | None
     ) -> None:
-        """Update `retries`, and wait until the next attempt may begin. `aborting` releases the claims of `run`."""
+        """Update `retries`, and wait until the next attempt may begin. `aborting` releases the last one's claims."""
         if reason is RetryReason.MOVED:
             await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._shards.random))
         elif aborting is not None:
@@ -287,10 +282,8 @@ class Coordinator:
             retries.waits = True
         elif reason is RetryReason.CLAIMED:
             # The attempt was prepared to wait, so it has yielded to one of a higher priority.
-            if not run.holds_nothing:
-                retries.yields += 1
-            retries.pauses += 1
-            await self._clock.sleep(RETRY_BACKOFF.pause_s(retries.pauses, self._shards.random))
+            retries.yields += 1
+            await self._clock.sleep(RETRY_BACKOFF.pause_s(retries.yields, self._shards.random))
 
     def _next_guesses(self, wrong: Sequence[bool], corrected: Sequence[bool], wrong_guesses: int) -> Sequence[bool]:
         """Return the outcomes to assume for the compares after a shard has contradicted the guesses `wrong`."""

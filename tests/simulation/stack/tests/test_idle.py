@@ -52,7 +52,6 @@ NOT_IN_TABLES = {
         "access.audit._Usage.total",
         "activity.slow_log.SlowLog._lines",
         "api.grpc.orca.Trailers._sent",
-        "coordination.txn.coordinator._Retries.yields",
         "disk.directory.disk_reserve.DiskReserve._unmeasured_bytes",
         "gateway.admission.Admission._decoded_rejections",
         "integrations._outages.Breaker._idle_probes",

@@ -107,7 +107,7 @@ class Run:
 
     def _wide_transactions(self) -> AbstractContextManager[object]:
         """Let small transactions count as wide in half of the runs, because a run has only a few shards."""
-        return patch.object(attempt, "ORDERED_MAX", self.plan.random("wide").choice((1, attempt.ORDERED_MAX)))
+        return patch.object(attempt, "NARROW_MAX", self.plan.random("wide").choice((1, attempt.NARROW_MAX)))
 
     def _bounds(self) -> AbstractContextManager[None]:
         if Fault.TINY_LIMITS not in self.plan.lasting:
