@@ -155,6 +155,9 @@ class Level(IntEnum):
     RELEASE_0_9 = 16
     """The level that all features of release 0.9 share. Each feature adds its own name for it."""
 
+    FAILING_UPDATES = 16
+    """A part whose update fails at the stored value needs only read claims, like one whose bounded increment does."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

@@ -160,10 +160,10 @@ class Claims:
                 if not held:
                     del self._singles[claim.start]
 
-    def conflict_with(self, wanted: Iterable[Claim], *, ignoring: bytes = b"") -> bool:
+    def conflict_with(self, wanted: Iterable[Claim], *, ignoring: bytes | tuple[bytes, ...] = b"") -> bool:
         """Return whether `wanted` conflicts with a claim of a cross-shard transaction.
 
-        Holders whose names start with `ignoring` do not count.
+        Holders whose names start with `ignoring`, or with one of its items, do not count.
         """
         for claim in wanted:
             for holder, held in self._candidates(claim):

@@ -49,8 +49,7 @@ def evaluate(
     that attach a key to a lease.
     """
     if prev is None and request.must_exist:
-        why = f"key {_quoted(request.key)} does not exist: put it first, or do not set must_exist"
-        return Rejected(common_pb2.NO_SUCH_KEY, why)
+        return _no_such_key(request.key)
 
     # Compute the new value. A request without a `change` only affects the expiry of an existing key.
     change = request.WhichOneof("change")
@@ -61,9 +60,7 @@ def evaluate(
             return current
         number = current + request.increment
         if not COUNTER_MIN <= number <= COUNTER_MAX:
-            return _not_a_counter(
-                request.key, f"the result, {number}, would overflow a signed 64-bit integer: reset the key"
-            )
+            return _overflow(request.key, number)
         value = b"%d" % number
     elif change == "value":
         value = request.value
@@ -84,6 +81,19 @@ def evaluate(
     else:
         return value, number, None
     return lease if isinstance(lease, Rejected) else (value, number, lease)
+
+
+def check_update(request: UpdateRequest, prev: Row | None) -> Rejected | None:
+    """Return the error that an update gets from the key's current row `prev` alone, if any."""
+    if prev is None and request.must_exist:
+        return _no_such_key(request.key)
+    if request.WhichOneof("change") != "increment":
+        return None
+    current = _counter_in(prev)
+    if isinstance(current, Rejected):
+        return current
+    number = current + request.increment
+    return None if COUNTER_MIN <= number <= COUNTER_MAX else _overflow(request.key, number)
 
 
 def check_counter(request: IncrementRequest, prev: Row | None) -> Rejected | None:
@@ -111,6 +121,15 @@ def _counter_in(row: Row | None) -> int | Rejected:
     if _is_decimal(row.value) and COUNTER_MIN <= (number := int(row.value)) <= COUNTER_MAX:
         return number
     return _not_a_counter(row.key, "its value is not a 64-bit decimal integer: put one, or delete the key")
+
+
+def _no_such_key(key: bytes) -> Rejected:
+    why = f"key {_quoted(key)} does not exist: put it first, or do not set must_exist"
+    return Rejected(common_pb2.NO_SUCH_KEY, why)
+
+
+def _overflow(key: bytes, number: int) -> Rejected:
+    return _not_a_counter(key, f"the result, {number}, would overflow a signed 64-bit integer: reset the key")
 
 
 def _not_a_counter(key: bytes, why: str) -> Rejected:

@@ -8,6 +8,7 @@ from ostraka.v1.common_pb2 import CLAIMED, NO_SUCH_KEY, NO_SUCH_LEASE, NOT_A_COU
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.commands.results import Rejected
 from ostraka_server.levels import Level
+from ostraka_server.machine.updates import COUNTER_MAX
 from tests import audit
 from tests.machine.commands import put
 from tests.machine.txn.staging import Shard, attempt, resolve
@@ -55,10 +56,32 @@ def test_parts_that_fail_at_the_same_counter_do_not_conflict():
     assert [result.failure.reason for result in results] == [OUT_OF_BOUNDS] * 3
 
 
+BOUND_TO_FAIL = {
+    "an update of a text": ({"update": {"key": b"text", "increment": 1}}, NOT_A_COUNTER),
+    "an update that overflows": ({"update": {"key": b"huge", "increment": 1}}, NOT_A_COUNTER),
+    "a bounded increment that overflows": ({"increment": {"key": b"huge", "by": 1, "min": 0}}, NOT_A_COUNTER),
+    "an update of a missing key": ({"update": {"key": b"stock", "value": b"", "must_exist": True}}, NO_SUCH_KEY),
+}
+
+
+@pytest.mark.parametrize("level", [Level.RELEASE_0_8, Level.FAILING_UPDATES])
+@pytest.mark.parametrize(("operation", "reason"), BOUND_TO_FAIL.values(), ids=BOUND_TO_FAIL)
+def test_the_same_holds_for_updates_from_their_feature_level_on(operation, reason, level):
+    shard = Shard(put(b"text", b"text"), put(b"huge", b"%d" % COUNTER_MAX), level=level)
+    first, second = shard.apply(stage(operation, number=1), stage(operation, number=2))
+    assert first.failure.reason == reason
+    if level >= Level.FAILING_UPDATES:
+        assert second.failure.reason == reason
+    else:
+        assert is_claimed(second)
+
+
 CHECK = {"increment": {**TAKE["increment"], "check_only": True}}
 CHECK_FULL = {"increment": {"key": b"full", "by": 1, "max": 1, "check_only": True}}
 SUCCEEDING = {
     "a smaller amount": [{"increment": {"key": b"stock", "by": 0, "min": 0}}],
+    "an increment without bounds": [{"update": {"key": b"stock", "increment": -1}}],
+    "an update of its own put": [{"put": {"key": b"stock"}}, {"update": {"key": b"stock", "must_exist": True}}],
     "a check of its own put": [{"put": {"key": b"stock", "value": b"5"}}, CHECK],
     "a check of its own increment": [{"increment": {"key": b"stock", "by": 5}}, CHECK],
     "a check after its own range delete": [{"delete": {"key": b"a", "range_end": b"z"}}, CHECK_FULL],

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from ostraka.v1.kv_pb2 import Operation
 from ostraka.v1.transaction_pb2 import Part
+from ostraka_server.commands.increments import as_update
 from ostraka_server.commands.members import key_of
+from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claim
-from ostraka_server.machine.updates import check_counter
+from ostraka_server.machine.updates import check_counter, check_update
 from ostraka_server.values import Row
 
 
@@ -20,19 +23,37 @@ def claims_if_failed(claims: Iterable[Claim]) -> tuple[Claim, ...]:
     return tuple(claim._replace(writes=False) for claim in claims if not claim.is_of_lease)
 
 
-def is_bound_to_fail(part: Part, get_row: Callable[[bytes], Row | None]) -> bool:
-    """Return True if the stored value of a counter shows that a part cannot succeed, without executing the part."""
+def is_bound_to_fail(part: Part, get_row: Callable[[bytes], Row | None], level: int) -> bool:
+    """Return True if the stored value of a key shows that a part cannot succeed, without executing the part."""
+    if level < Level.FAILED_PARTS:
+        return False
+
     changed = set()  # The keys that earlier operations write, whose stored values therefore show nothing.
     for operation in part.operations[:]:
         if operation.delete.range_end:
-            return False  # Any later increment may find its key deleted.
+            return False  # Any later update may find its key deleted.
 
         key = key_of(operation) or operation.leased_put.put.key
-        is_increment = operation.HasField("increment")
-        if is_increment and key not in changed and check_counter(operation.increment, get_row(key)) is not None:
+        if key not in changed and _fails(operation, get_row, level):
             return True
 
         is_read = operation.HasField("get") or operation.increment.check_only
         if not is_read:
             changed.add(key)
     return False
+
+
+def _fails(operation: Operation, get_row: Callable[[bytes], Row | None], level: int) -> bool:
+    """Return whether an operation fails at the stored value of its key."""
+    checks_updates = level >= Level.FAILING_UPDATES
+    if operation.HasField("update"):  # An increment without bounds has this encoding.
+        return checks_updates and check_update(operation.update, get_row(operation.update.key)) is not None
+    if not operation.HasField("increment"):
+        return False
+
+    increment = operation.increment
+    row = get_row(increment.key)
+    if check_counter(increment, row) is not None:
+        return True
+    # A sum that is within its bounds can still overflow.
+    return checks_updates and not increment.check_only and check_update(as_update(increment), row) is not None

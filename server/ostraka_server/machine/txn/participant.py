@@ -293,7 +293,7 @@ class Participant:
             return False
 
         # Parts that fail at the same counter only read it, so they need not wait for each other.
-        if self.level >= Level.FAILED_PARTS and is_bound_to_fail(request.part, self._layers.get):
+        if is_bound_to_fail(request.part, self._layers.get, self.level):
             return claims.conflict_with(claims_if_failed(wanted), ignoring=attempt_name)
         return True
 

@@ -8,6 +8,12 @@ which returns True if it has queued or answered the call, and False if the calle
 A call leaves the queue in one of two ways. A `take_*` method returns it to the caller, which then serves, proposes or
 reroutes it. Or it times out or gets a reply from any source: `Call.respond` itself removes it and runs `_on_drop`.
 
+A write need not wait until the *resolve* that ends its wait has been applied. It follows that resolve into the log,
+usually in the same entry, which saves each writer of a hot key a round of consensus. This is only a prediction: if the
+resolve is lost, the state machine rejects the write, which returns to its place. The queue cannot stall, because it
+keeps no record of the calls that have left it. A write waits only for a staged part, an earlier waiting call, an
+expired lease or a proposed entry, and the end of each causes another check.
+
 One claimed key must not delay the unrelated requests of a batch, so the three kinds of batch are treated specially:
 
     cross-shard transactions (`Call.batch_part`)     Continues without the members that would have to wait.
@@ -18,6 +24,7 @@ One claimed key must not delay the unrelated requests of a batch, so the three k
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import chain
 from math import inf
 from operator import attrgetter
 from typing import NamedTuple
@@ -30,11 +37,11 @@ from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.phases import Phase
 from ostraka_server.commands.table import COMMIT, RESOLVE, STAGE
 from ostraka_server.disk.store import DamagedStore
-from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claim, Claims, claims_of_share
 from ostraka_server.machine.txn.failed_parts import claims_if_failed, is_bound_to_fail
 from ostraka_server.machine.txn.staging import name_of
+from ostraka_server.shard.proposals import PendingWrites
 from ostraka_server.shard.waits.wait_die import Waiter, choose_victims, timestamp_of
 
 BATCH_WAIT_S = 0.25
@@ -62,12 +69,16 @@ class _Wait(NamedTuple):
 class ClaimWaits:
     """The calls of one replica that are blocked by the claims (intents) of cross-shard transactions."""
 
-    def __init__(self, clock: Clock, *, on_blocked: Callable[[], None], wake: Callable[[], None]) -> None:
+    def __init__(
+        self, clock: Clock, writes: PendingWrites, *, on_blocked: Callable[[], None], wake: Callable[[], None]
+    ) -> None:
         """Create the queue of calls that wait for cross-shard transactions to release their keys.
 
-        `on_blocked` is called when a call starts to wait, and `wake` when `take_unblocked` should be called.
+        `writes` are those on their way into the replica's log. `on_blocked` is called when a call starts to wait, and
+        `wake` when `take_unblocked` should be called.
         """
         self._clock = clock
+        self._writes = writes
         self._on_blocked = on_blocked
         self._wake = wake
         self._waiting = DeadlineQueue[_Wait](clock, self._on_timeout, self._on_drop, phase=Phase.CLAIM)
@@ -77,7 +88,7 @@ class ClaimWaits:
         """The names of recently aborted transaction attempts, oldest first."""
         self._last_id = 0
         self._checked_state: tuple[int, int] | None = None
-        """The machine's identity and applied slot at the last `take_unblocked`. Until they change, no claim ends.
+        """The machine's identity and applied slot at the last `take_unblocked`, or None if it has new work.
 
         A reference to the machine would keep it in memory after a snapshot has replaced it.
         """
@@ -102,8 +113,10 @@ class ClaimWaits:
         An abort is recorded, which rejects the stage of its attempt. A batch of cross-shard transactions may lose
         members.
         """
-        if call.spec is RESOLVE and not call.parsed.resolve.staged:  # A resolve without parts is an abort.
-            self._record_abort(name_of(call.parsed.resolve.attempt))
+        if call.spec is RESOLVE:
+            self._checked_state = None  # A waiting write may follow it into the log.
+            if not call.parsed.resolve.staged:  # A resolve without parts is an abort.
+                self._record_abort(name_of(call.parsed.resolve.attempt))
         elif call.spec is STAGE and self._reject_if_aborted(call):
             return True
 
@@ -140,14 +153,19 @@ class ClaimWaits:
             return []
         self._checked_state = state
 
+        ending = self._ending_attempts()
+        staged = machine.staging.claims
+        proposed = self._proposed_claims(machine)
+
         unblocked = []
         ahead = Claims()  # The claims of the earlier calls, which later ones must not overtake.
         # Sorting by arrival lets a call keep its place if it was released and then blocked again.
-        for call, (wait_id, wanted, _) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
-            if _is_bound_to_fail(call, machine):
-                # It waits only like a read. Stages that all fail at one counter would otherwise block each other.
-                wanted = claims_if_failed(wanted)
-            is_claimed = machine.staging.claims.conflict_with(wanted)
+        for call, (wait_id, all_wanted, _) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
+            wanted = _needed_claims(call, all_wanted, machine)
+            if call.is_read:
+                is_claimed = staged.conflict_with(wanted)
+            else:  # A write meets the claims that remain after the entries before its own.
+                is_claimed = any(claims.conflict_with(wanted, ignoring=ending) for claims in (staged, proposed))
             if is_claimed or ahead.conflict_with(wanted) or _prolongs_lease(call, wanted, machine):
                 ahead.add(wait_id, wanted)
             else:
@@ -175,6 +193,20 @@ class ClaimWaits:
         if only_for_leader:
             calls = [call for call in calls if not call.spec.any_replica]
         return [self._release(call) for call in calls]
+
+    def _ending_attempts(self) -> tuple[bytes, ...]:
+        """Return the names of the attempts whose resolve is on its way into the log."""
+        writes = chain(self._writes.unapplied(), self._writes.waiting())
+        return tuple(name_of(call.parsed.resolve.attempt) for call in writes if call.spec is RESOLVE)
+
+    def _proposed_claims(self, machine: Machine) -> Claims:
+        """Return the claims that the proposed stages will take, as far as those may have come from this queue."""
+        proposed = Claims()
+        for call in self._writes.unapplied():
+            if call.spec is STAGE and call.parsed.stage.waits:
+                wanted = _needed_claims(call, machine.claims_of(call.spec, call.request), machine)
+                proposed.add(name_of(call.parsed.stage.attempt), wanted)
+        return proposed
 
     def _skip_overtaking_members(self, call: Call, machine: Machine) -> None:
         """Reduce a batch of cross-shard transactions to the members that need not wait.
@@ -278,14 +310,18 @@ def _prolongs_lease(call: Call, wanted: Sequence[Claim], machine: Machine) -> bo
     return call.spec is STAGE and machine.lessor.overdue.conflict_with(wanted)
 
 
-def _is_bound_to_fail(call: Call, machine: Machine) -> bool:
-    """Return whether a stage would need only the claims of a failed part. The state machine checks that again."""
-    if call.spec is not STAGE or machine.level < Level.FAILED_PARTS:
-        return False
+def _needed_claims(call: Call, wanted: Sequence[Claim], machine: Machine) -> Sequence[Claim]:
+    """Return `wanted`, or only read claims for a stage that is bound to fail. The state machine checks that again.
+
+    Stages that all fail at one counter would otherwise block each other.
+    """
+    if call.spec is not STAGE:
+        return wanted
     try:
-        return is_bound_to_fail(call.parsed.stage.part, machine.get)
+        will_fail = is_bound_to_fail(call.parsed.stage.part, machine.get, machine.level)
     except DamagedStore:  # The damage is reported when the stage is applied.
-        return False
+        return wanted
+    return claims_if_failed(wanted) if will_fail else wanted
 
 
 def _never_waits(call: Call) -> bool:
