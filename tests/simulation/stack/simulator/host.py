@@ -408,6 +408,7 @@ class Life:
         if self.older_release:
             older_release.forbid_higher_levels(self._host.name, replicas.groups, self._host.older_level)
             older_release.wait_for_own_syncs(replicas.driver)
+            older_release.coordinate_like_release_0_8(serving.transactions)
         replicas.driver.for_each_group(self._report_leadership)
         self._host.on_serve()
 

@@ -1,19 +1,22 @@
 """Makes a node behave like an older release, which rejects entries and stores above its feature level.
 
 The first release announces no levels, and ignores those of its peers. It neither sends nor reads the hints about disks,
-distances and copies. Any other release differs from today's code only in its level, and in that it
-never runs ahead of its log.
+distances and copies. Any other release differs from today's code only in its level, in that it never runs ahead of its
+log, and in how its coordinator orders the stages of a transaction.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
 from typing import Any
 
 from ostraka.clock import next_turn
+from ostraka_server.calls.call import Call
+from ostraka_server.coordination.txn.attempt import AttemptRun, is_wide
 from ostraka_server.driver.driver import SLOW_DISK_S, Driver
 from ostraka_server.levels import Level
 from ostraka_server.node.node import Node
@@ -83,6 +86,23 @@ def wait_for_own_syncs(driver: Driver) -> None:
                 await schedule.sleep(schedule.next_consensus_deadline if now < silent_from else inf)
 
     older._wait_for_late_disk = wait
+
+
+def coordinate_like_release_0_8(coordinator: Any) -> None:
+    """Make narrow transactions stage their shards in descending order, and wait twice before they get a priority."""
+    run_attempt = coordinator._run
+    waiting_attempts = Counter[Call]()
+
+    def run_in_order(call: Call, run: Any, anchor: Group) -> Any:
+        if isinstance(run, AttemptRun) and run._waits and not is_wide(run._plan):
+            in_order: Any = run
+            in_order._rounds = lambda: [[index] for index in reversed(run._plan.participants)]
+            waiting_attempts[call] += 1
+            if waiting_attempts[call] <= 2:
+                run.attempt.priority_ms = 0
+        return run_attempt(call, run, anchor)
+
+    coordinator._run = run_in_order
 
 
 def remove_copy_hints(sender: int, notices: Any) -> None:

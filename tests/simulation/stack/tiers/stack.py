@@ -77,11 +77,12 @@ class UpgradingTxnsTier(TxnsTier):
     """The `txns` tier, in which some runs begin with nodes of the previous release."""
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
-        """Draw a plan. One in four upgrades the previous release, which has cross-shard transactions too."""
+        """Draw a plan. One in four upgrades the previous release, and half of those also change the membership."""
         if always or seed % 4 != 1:
             return super().draw(seed, always)
         plan = super().draw(seed, frozenset({Fault.OLDER_RELEASE}))
-        return replace(plan, older_level=HIGHEST - 1)
+        plan = replace(plan, older_level=HIGHEST - 1)
+        return with_changes(plan) if seed % 8 == 5 else plan
 
 
 class LocksTier(StackTier):

@@ -1,7 +1,7 @@
 """The workload of cross-shard transactions, for a cluster whose shards are split continually.
 
 C2   Appends to lists are strictly serializable, together with single reads. So are failed transactions (`sales.py`).
-C10  Transfers between accounts preserve the total in every read.
+C10  Transfers between accounts preserve the total in every read, and in every backup.
 T5   A client takes the duty only if a range over several shards is empty. Two clients are never on duty.
 C14  Each increment of a counter takes effect exactly once (`counters.py`).
 C15  A bounded counter never leaves its bounds (`bounded_counters.py`).
@@ -17,14 +17,18 @@ batches, whose members sometimes conflict with each other.
 import asyncio
 from contextlib import nullcontext
 from itertools import chain
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
+from ostraka._shared.waiting import within
 from ostraka.checking import Outcome
 from ostraka.checking.calls import Stamps
 from ostraka.checking.transactions import Append, ReadList, Transaction, check_lists
-from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown
+from ostraka.errors import Aborted, AnswerLost, DeadlineExceeded, OstrakaError, OutcomeUnknown
 from ostraka.txn import Count, Get, Put, Range, absent, held, lease, mod_revision, version
 from ostraka_server.levels import Level
 from tests.simulation.stack.checkers.deadlines import prompt
+from tests.simulation.stack.helpers import backups
 from tests.simulation.stack.workloads.bounded_counters import BoundedCounters
 from tests.simulation.stack.workloads.counters import Counters
 from tests.simulation.stack.workloads.sales import Sales
@@ -48,6 +52,7 @@ KINDS = {
     "change_expiry": 4,
     "increment_bounded": 12,
     "sell": 8,
+    "back_up": 3,
 }
 """The kinds of calls and their weights. Each kind has a method."""
 SEVERAL_CALLS = (
@@ -61,6 +66,7 @@ SEVERAL_CALLS = (
     "read_all",
     "increment_bounded",
     "sell",
+    "back_up",
 )
 HOLD_S = 2.0
 ROWS = 4
@@ -281,6 +287,24 @@ class TxnLoad:
             found = await client.transact(lambda tx: tx.range(start, end), timeout=timeout)
         if sum(int(kv.value) for kv in found) != 0:
             self._wrong.append(("C10", f"a client saw unbalanced accounts: {found}"))
+
+    # Backups
+
+    async def _back_up(self, client, random, number, timeout):
+        """Create a backup, which must have the lists and the accounts as they were at one instant of the call."""
+        begun = self._stamp()
+        clock = client.process.clock
+        with TemporaryDirectory() as directory:
+            path = Path(directory, "backup")
+            if not await within(clock, clock.now() + timeout, backups.create(client, path, should_record=False)):
+                raise DeadlineExceeded("the backup has not finished")
+            (values,) = backups.values_of_cuts(path)
+
+        lists = {key: values.get(key.encode(), b"").split(b",")[:-1] for key in self._lists}
+        steps = [ReadList(key, tuple(map(int, numbers))) for key, numbers in lists.items()]
+        self._note(begun, self._stamp(), Outcome.OK, steps)
+        if sum(int(values.get(key.encode(), 0)) for key in self._accounts) != 0:
+            self._wrong.append(("C10", f"a backup has unbalanced accounts: {values}"))
 
     # Duty
 
