@@ -56,7 +56,7 @@ class ElectionTimer:
     def __init__(self, config: PaxosConfig, random: Random, now: float) -> None:
         self._config = config
         self._random = random
-        self._leader_heard_at = -inf
+        self.leader_heard_at = -inf
         self._entering_until = -inf
         """Until this time, other voters may still be entering the epoch, so a pre-vote is repeated quickly."""
         self._succession_until = -inf
@@ -95,7 +95,7 @@ class ElectionTimer:
 
     def hear_leader(self, now: float) -> None:
         """Record a message from the leader."""
-        self._leader_heard_at = now
+        self.leader_heard_at = now
         self._vacancy = None
         self.due_at = now + self._timeout_s
 
@@ -120,7 +120,7 @@ class ElectionTimer:
 
     def forget_leader(self) -> None:
         """Stop vouching for the leader, and end any succession."""
-        self._leader_heard_at = -inf
+        self.leader_heard_at = -inf
         self._succession_until = -inf
 
     def allows(self, candidate: ReplicaId, request: PrePrepare, own: Campaign | None, now: float) -> bool:
@@ -142,7 +142,7 @@ class ElectionTimer:
 
     def vouches(self, now: float) -> bool:
         """Return whether the leader has sent a message within the last election timeout."""
-        return now - self._leader_heard_at < self._config.election_timeout_s
+        return now - self.leader_heard_at < self._config.election_timeout_s
 
     # A new epoch
 
@@ -161,7 +161,7 @@ class ElectionTimer:
     def begin_succession(self, succession: Succession, now: float) -> list[tuple[ReplicaId, PrePrepare]]:
         """Stop vouching and schedule this replica's election. Return the pre-vote requests to reconsider."""
         # A request from before the leader's last message was not a reaction to this loss.
-        recent = {sender: request for sender, (request, at) in self._denied.items() if at >= self._leader_heard_at}
+        recent = {sender: request for sender, (request, at) in self._denied.items() if at >= self.leader_heard_at}
         self._denied.clear()
 
         self.forget_leader()

@@ -182,6 +182,11 @@ class Replica:
         return self.leader is not None or self.decided_through > self._led_through
 
     @property
+    def leader_heard_at(self) -> float:
+        """The time of the last message from the leader, or `-inf` if that leader is known to be gone."""
+        return self._timer.leader_heard_at
+
+    @property
     def role(self) -> str:
         """The current role: "leader", "candidate", "follower" or "learner"."""
         if self.leads:
