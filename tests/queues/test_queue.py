@@ -7,8 +7,19 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka.errors import ClientClosed, Fenced, JobLost, NotACounter, OutcomeUnknown, QueueEmpty, Retryable
-from ostraka.txn import Increment, Put
+from ostraka.errors import (
+    ClientClosed,
+    Fenced,
+    JobLost,
+    NotACounter,
+    OutcomeUnknown,
+    QueueEmpty,
+    QuotaExceeded,
+    Retryable,
+)
+from ostraka.recipes.queue.claims import Claim, claim_first
+from ostraka.recipes.queue.combiner import Combiner
+from ostraka.txn import Increment, Put, Txn
 from ostraka.values import TxnResult
 from tests.recipes.recipe_steps import claimed_by as claimed_by
 from tests.recipes.recipe_steps import counting_requests, drain, expire, losing_one_response
@@ -344,6 +355,38 @@ def test_concurrent_acknowledgements_share_a_transaction_unless_one_is_lost():
         outcomes = await asyncio.gather(*(job.ack() for job in jobs[3:]), return_exceptions=True)
         assert [type(each) for each in outcomes] == [JobLost, TxnResult, TxnResult]
         assert await drain(queue) == ["3"]
+
+    run(scenario, size=1)
+
+
+def test_a_late_acknowledgement_that_meets_the_next_claim_of_its_job_fails_no_other_member():
+    async def scenario(cluster):
+        client, queue = await filled(cluster, 2)
+        valid, late = await queue.take(), await queue.take()
+        await expire(client, late)
+
+        next_claim = claim_first(late._claim.claimant, [late._claim.job.key])
+        outcomes = await asyncio.gather(valid.ack(), late.ack(), next_claim, return_exceptions=True)
+        assert [type(each) for each in outcomes] == [TxnResult, JobLost, Claim]
+
+    run(scenario, size=1)
+
+
+@pytest.mark.deep
+def test_a_member_above_a_quota_fails_no_other_member():
+    async def scenario(cluster):
+        client = cluster.client()
+        await client.put("full/a", "x" * 100)
+        await client.set_quota("full/", 10)
+        while not (await client.quotas())[0].exceeded:
+            await cluster.sleep(0.2)
+
+        combiner = Combiner(client)
+        members = (combiner.execute(Txn(then=[Put(key, "")]), key) for key in (b"free", b"full/b"))
+        assert [type(each) for each in await asyncio.gather(*members, return_exceptions=True)] == [
+            TxnResult,
+            QuotaExceeded,
+        ]
 
     run(scenario, size=1)
 

@@ -1,7 +1,8 @@
 """Merges concurrent claims, acknowledgements or deletions of jobs into one transaction.
 
 A replica applies such a transaction in about half the time of a batch of separate ones. It succeeds only if the
-compares of all its members are true. Otherwise it has no effect, and each member is sent alone.
+compares of all its members are true, and none of them is rejected. Otherwise it has no effect, and each member is sent
+alone, so that one member never fails the others.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from ostraka._client.base import core_of
-from ostraka.errors import OstrakaError, OutcomeUnknown, TooLarge
+from ostraka.errors import Aborted, OstrakaError, OutcomeUnknown, Permanent, TooLarge
 from ostraka.recipes.store import Store
 from ostraka.txn import Txn
 from ostraka.values import TxnResult
@@ -108,6 +109,10 @@ class Combiner:
             done = await self._client.txn(compares, then=then)
         except TooLarge:  # The jobs are large, or the nodes allow fewer operations.
             self._members_max = len(txns) // 2
+            return [None] * len(txns)
+        except (Permanent, Aborted):
+            # The rejection may concern one member, such as a claim above a quota. Or two members may write the same
+            # key, as a late acknowledgement and the next claim of its job do.
             return [None] * len(txns)
         if not done:
             return [None] * len(txns)
