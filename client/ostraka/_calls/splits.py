@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from ostraka.errors import DeadlineExceeded, OstrakaError, OutcomeUnknown
+from ostraka.v1.common_pb2 import DEADLINE
 
 T = TypeVar("T")
 
@@ -19,7 +20,8 @@ The nodes keep a preparation for 30 s, so the request can still be repeated at a
 
 def is_preparing(error: OstrakaError) -> bool:
     """Return whether a request has timed out while its split was making progress."""
-    return isinstance(error, DeadlineExceeded) and error.detail.retry_after_ms > 0
+    # Other errors ask for a retry too, and the last of them is also raised as a timeout.
+    return isinstance(error, DeadlineExceeded) and error.detail.reason == DEADLINE and error.detail.retry_after_ms > 0
 
 
 async def repeat_while_preparing(send: Callable[[float], Awaitable[T]], timeout_s: float) -> T:

@@ -7,7 +7,7 @@ import pytest
 from ostraka import errors
 from ostraka._client.base import core_of
 from ostraka.v1.cluster_pb2 import SplitResponse
-from ostraka_server.calls.errors import still_preparing_split
+from ostraka_server.calls.errors import connection_lost, still_preparing_split
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.transport.cluster import FakeCluster, client_of
 
@@ -40,3 +40,15 @@ async def test_a_long_split_survives_reports_that_a_busy_node_delays(clock: Virt
     async with client_of(FakeCluster(), clock) as client:
         with patch.object(core_of(client).caller, "call_any", call_any):
             assert (await client.split("m")).shard == 2
+
+
+@virtual_time
+async def test_a_split_ends_at_its_timeout_if_the_leader_cannot_be_reached(clock: VirtualClock) -> None:
+    detail = connection_lost("n2", surely_not_done=True).error.detail
+    assert detail.retry_after_ms
+    async with client_of(FakeCluster(), clock) as client:
+        with (
+            patch.object(core_of(client).caller, "call_any", side_effect=[errors.DeadlineExceeded("", detail=detail)]),
+            pytest.raises(errors.DeadlineExceeded),
+        ):
+            await client.split("m")
