@@ -14,7 +14,6 @@ from typing import Final, TypeVar
 from google.protobuf.message import Message
 
 from ostraka._calls.direct import DirectCall, Sent
-from ostraka._calls.discovery import REFRESH_TIMEOUT_S
 from ostraka._calls.failover import LONG_OVERDUE_S, OVERDUE_S, RECHECK_S, Checks, Failover
 from ostraka._calls.hedging import HedgedReads
 from ostraka._routing.failures import TimeoutWithoutLeader
@@ -246,7 +245,7 @@ class Attempts:
         """
         began = self._clock.now()
         try:
-            await MEMBERS.call(self._transport, address, MembersRequest(), min(REFRESH_TIMEOUT_S, timeout / 2))
+            await MEMBERS.call(self._transport, address, MembersRequest(), timeout)
         except TransportError as failed:
             # These errors come from a running node, so they keep their messages. The caller receives them as errors of
             # the write, which has not been sent.

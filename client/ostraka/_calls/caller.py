@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Generic, TypeVar
 
@@ -28,7 +29,7 @@ from google.protobuf.message import Message
 from ostraka._calls.attempts import AttemptAbandoned, Attempts
 from ostraka._calls.detours import HEAD_START_S, Detours, TimedOpenings
 from ostraka._calls.direct import DirectCalls, Sent, address_of
-from ostraka._calls.discovery import Discovery
+from ostraka._calls.discovery import REFRESH_TIMEOUT_S, Discovery
 from ostraka._calls.failover import LONG_OVERDUE_S, OVERDUE_S, Failover
 from ostraka._calls.hedging import HedgedReads
 from ostraka._calls.meter import CallMeter
@@ -126,6 +127,7 @@ class ClusterCaller:
             reconnectable,
             clock,
             is_suspended=suspension.is_active,
+            opening_s=openings.duration_s,
             has_credentials=has_credentials,
         )
         self._discovery = Discovery(
@@ -136,6 +138,7 @@ class ClusterCaller:
             is_suspended=suspension.is_active,
             on_timeout=self._reconnection.check,
             connect_to_seeds=self._detours.connect_to_seeds,
+            opening_s=openings.duration_s,
             has_credentials=has_credentials,
         )
 
@@ -607,6 +610,8 @@ class _AnyNodeCall(Generic[Response]):
         self._retry_policy = retry_policy
         self._is_write = write
         self._is_repeatable = not write or _is_idempotent(request)
+        self._checks = Counter[str]()
+        """How often each address has been checked before a write."""
         self.may_have_written = False
         """Whether an attempt of a write was abandoned. If the retries fail too, the outcome is unknown."""
 
@@ -614,7 +619,10 @@ class _AnyNodeCall(Generic[Response]):
         """Send the request to one node, and return its response. Raises TransportError."""
         if self._is_write:
             needs_cluster = self._method is not INIT
-            remaining_s -= await self._attempts.check_reachable(address, remaining_s, needs_cluster=needs_cluster)
+            # A silent node may be frozen or only distant, so each further check of the same node waits longer.
+            self._checks[address] += 1
+            check_s = min(self._checks[address] * REFRESH_TIMEOUT_S, remaining_s / 2)
+            remaining_s -= await self._attempts.check_reachable(address, check_s, needs_cluster=needs_cluster)
 
         try:
             if self._is_repeatable:

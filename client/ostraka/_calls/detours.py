@@ -65,6 +65,10 @@ class TimedOpenings:
     async def close(self) -> None:
         await self._transport.close()
 
+    def duration_s(self, address: str) -> float:
+        """Return how long the first stream to an address took to open, or 0. A health check may take as long."""
+        return self.seconds.get(address, 0.0)
+
     def _end(self, address: str) -> None:
         self.ended.add(address)
         for waiter in self.waiters:

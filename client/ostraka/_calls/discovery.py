@@ -105,13 +105,16 @@ class Discovery:
         is_suspended: Callable[[], bool],
         on_timeout: Callable[[str], None],
         connect_to_seeds: Callable[[], list[str]],
+        opening_s: Callable[[str], float],
         has_credentials: bool = False,
     ) -> None:
         """Create the component.
 
         `on_timeout` receives each address at which a probe has timed out. `connect_to_seeds` starts connections to
-        a few configured endpoints, and returns their addresses.
+        a few configured endpoints, and returns their addresses. `opening_s` returns how long it has taken to connect to
+        an address. A query or a probe may take as long, so that a very distant node does not count as failed.
         """
+        self._opening_s = opening_s
         self._connect_to_seeds = connect_to_seeds
         self._is_suspended = is_suspended
         self._on_timeout = on_timeout
@@ -300,8 +303,11 @@ class Discovery:
         finally:
             pending_shards.cancel()
 
+    def _timeout_at(self, address: str) -> float:
+        return max(REFRESH_TIMEOUT_S, self._opening_s(address))
+
     async def _shards_at(self, address: str) -> ShardsResponse:
-        return await SHARDS.call(self._transport, address, ShardsRequest(), REFRESH_TIMEOUT_S)
+        return await SHARDS.call(self._transport, address, ShardsRequest(), self._timeout_at(address))
 
     async def _ask(
         self, address: str, survey: _Survey, pending_shards: Awaitable[ShardsResponse] | None = None
@@ -314,7 +320,7 @@ class Discovery:
         sent_at = self._clock.now()
         leaders_before = self._router.known_leaders()
         try:
-            members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
+            members = await MEMBERS.call(self._transport, address, MembersRequest(), self._timeout_at(address))
             if members.header.cluster:
                 survey.has_own_cluster_responded = True
             if members.unix_ms:
@@ -353,7 +359,7 @@ class Discovery:
 
     async def _identify(self, address: str) -> None:
         try:
-            members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
+            members = await MEMBERS.call(self._transport, address, MembersRequest(), self._timeout_at(address))
             self._nodes.identify(address, members.header.node)
         except TransportError:
             self._identifying.discard(address)  # The next refresh tries again.
@@ -382,7 +388,8 @@ class Discovery:
 
     async def _probe_shard(self, address: str, key: bytes) -> Error | None:
         connection = self._connections.to(address)
-        error = await probe(connection, key, PROBE_TIMEOUT_S, has_credentials=self._has_credentials)
+        timeout = max(PROBE_TIMEOUT_S, self._opening_s(address))
+        error = await probe(connection, key, timeout, has_credentials=self._has_credentials)
         if error is None:
             self._nodes.reached(address)
         return error

@@ -45,8 +45,10 @@ class Reconnection:
         clock: Clock,
         *,
         is_suspended: Callable[[], bool],
+        opening_s: Callable[[str], float],
         has_credentials: bool,
     ) -> None:
+        self._opening_s = opening_s
         self._router = router
         self._connections = connections
         self._transport = transport
@@ -100,7 +102,8 @@ class Reconnection:
         """Return whether the stream's node serves any shard. A healthy node is asked for only one."""
         first, *others = self._router.sample_keys(PROBED_SHARDS_MAX)
         began = self._clock.now()
-        timeout = PROBE_TIMEOUT_S + connection.request_bytes // SLOW_LINK_BYTES_PER_S
+        upload_s = connection.request_bytes // SLOW_LINK_BYTES_PER_S
+        timeout = max(PROBE_TIMEOUT_S, self._opening_s(connection.address)) + upload_s
 
         async def serves(key: bytes) -> bool:
             error = await probe(connection, key, timeout, has_credentials=self._has_credentials)
