@@ -45,9 +45,9 @@ class Call:
 
     `command` holds the client's original bytes, and `parsed` the decoded command.
     `received_at` and `deadline` are in seconds on the node's clock. After `waits_until` (by default the deadline),
-    the caller should try another node instead of waiting for the leader on this node. `forwarded` is set if another
-    node's gateway forwarded the call, which is then never forwarded again. `ended` is called with the reply just before
-    the caller receives it.
+    the caller should try another node instead of waiting for the leader on this node. That wait counts from
+    `waits_since`. `forwarded` is set if another node's gateway forwarded the call, which is then never forwarded again.
+    `ended` is called with the reply just before the caller receives it.
     """
 
     # Frequently read values are attributes instead of properties, because a node handles tens of thousands of calls per
@@ -80,6 +80,7 @@ class Call:
         "size",
         "spec",
         "trail",
+        "waits_since",
         "waits_until",
     )
 
@@ -116,7 +117,7 @@ class Call:
         """Whether a leader may serve the request without a read index, because the caller validates the result."""
         self.is_long_poll = spec.long_poll(request)
         """Whether the request waits for an event, and uses no CPU until then."""
-        self.received_at = received_at
+        self.received_at = self.waits_since = received_at
         self.deadline = self.waits_until = deadline
         self.forwarded = forwarded
         # Forwarded puts without a session count as a batch that another node has built from unary requests.
@@ -193,6 +194,11 @@ class Call:
         part = self.batch_part
         if part is not None and remove_members(part, lambda _, share: is_skipped(share)):
             self.command = self.parsed.SerializeToString()
+
+    def limit_wait(self, since: float, seconds: float) -> None:
+        """Start a wait for the leader, after which the caller should try another node."""
+        self.waits_since = since
+        self.waits_until = min(self.deadline, since + seconds)
 
     def expire(self, now: float) -> None:
         """Fail the call if it has waited too long for the leader. The call must not have had any effect yet."""

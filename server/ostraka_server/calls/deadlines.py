@@ -41,6 +41,7 @@ class DeadlineQueue(Generic[V]):
         on_drop: Callable[[Call, V], object] | None = None,
         *,
         phase: Phase = Phase.QUEUE,
+        extend: Callable[[Call], float] | None = None,
     ) -> None:
         """Create an empty queue.
 
@@ -51,10 +52,13 @@ class DeadlineQueue(Generic[V]):
         reply elsewhere or moved to another queue. Owners that index their calls use it to update the index.
 
         `phase` is what the calls wait for. It lasts until a call is added to another queue or gets its reply.
+
+        `extend` is called when a call is about to time out. If it returns a future time, the call stays until then.
         """
         self._clock = clock
         self._on_timeout = on_timeout or (lambda call: call.expire(clock.now()))
         self._on_drop = on_drop
+        self._extend = extend
         self.phase = phase
         self.calls: dict[Call, tuple[float, V]] = {}
         """`(times_out_at, value)` for each call. A named tuple would slow down calls. Only this class may change it."""
@@ -137,7 +141,11 @@ class DeadlineQueue(Generic[V]):
         # The first item of an entry is the time at which its call times out.
         overdue = [(call, entry) for call, entry in self.calls.items() if entry[0] <= now]
         for call, entry in overdue:
-            if self.calls.get(call) is entry:  # An earlier timeout may have moved this call.
+            if self.calls.get(call) is not entry:  # An earlier timeout has moved this call.
+                continue
+            if self._extend is not None and (until := self._extend(call)) > now:
+                self.calls[call] = until, entry[1]
+            else:
                 self.drop(call)
                 self._on_timeout(call)
 

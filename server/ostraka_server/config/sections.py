@@ -304,8 +304,9 @@ class Limits:
     read_point_wait_ms: Annotated[
         int,
         About(
-            "How long a node waits for a leader, or for the leader's read index, before it rejects a request that "
-            "the client can send to another node."
+            "How long a node that hears no leader waits before it rejects a request that the client can send to "
+            "another node. It also limits the wait of a read that allows stale data. While the node hears the leader, "
+            "other reads wait for up to `paxos.election_timeout_ms`."
         ),
     ] = 500
     bite_rows: Annotated[

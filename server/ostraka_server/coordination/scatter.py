@@ -140,7 +140,9 @@ class Scatter:
         """
         call = self.call
         command = Command(actor=actor_of(call.parsed), **{call.spec.name: request})
-        send = partial(self.client.request, command, call.deadline, waits_until=call.waits_until, shared=not may_wait)
+        # Some parts begin only when others have ended, so each has the whole time for its wait for a leader.
+        wait_s = call.waits_until - call.waits_since if call.waits_until < call.deadline else None
+        send = partial(self.client.request, command, call.deadline, wait_s=wait_s, shared=not may_wait)
 
         retry_until = min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
         retry = Retry(self.clock, RETRY_BACKOFF, retry_until, rng=self.client.random)

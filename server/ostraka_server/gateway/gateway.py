@@ -134,6 +134,8 @@ class Gateway:
         self._table = RoutingTable()  # It has one shard, until `open` replaces it with that of the backend.
         self._node = node
         self._limits = limits
+        self._leader_wait_s = limits.read_point_wait_ms / 1000
+        """How long a call that another node could serve waits for a leader. See `shard/reads/leader_contact.py`."""
         self._etcd_prefix = etcd_prefix
         self._clock = clock
         self._round_trip_to = round_trip_to
@@ -284,7 +286,7 @@ class Gateway:
         call.is_shared |= shared
         # Another replica may be able to serve these reads while this node has no leader.
         if call.is_local_read or (prefers_other_node and call.spec.any_replica):
-            self._limit_wait(call, call.received_at)
+            call.limit_wait(call.received_at, self._leader_wait_s)
 
         problem = validate(call.spec, call.request, self._limits, self._etcd_prefix)
         if problem is None:
@@ -417,10 +419,6 @@ class Gateway:
             self.observer.reject(call.client, command, rejection)
         on_reply(rejection)
 
-    def _limit_wait(self, call: Call, since: float) -> None:
-        """Let a read wait only briefly for a leader or a read index, because another node may be able to serve it."""
-        call.waits_until = min(call.deadline, since + self._limits.read_point_wait_ms / 1000)
-
     def _admit(self, call: Call, target: Target) -> Reply | None:
         """Count the call as in flight, or return the error that rejects it."""
         # The same size must be released later, although access control may shorten the command meanwhile.
@@ -499,7 +497,7 @@ class Gateway:
         now = self._clock.now()
         # If the call's wait for a leader is limited, the time that it has spent in the pacer must not count.
         if call.waits_until < call.deadline:
-            self._limit_wait(call, now)
+            call.limit_wait(now, self._leader_wait_s)
         call.expire(now)
         self.begin(call)
 
@@ -526,7 +524,7 @@ class Gateway:
         now = self._clock.now()
         call = Call(command.SerializeToString(), command, now + self.timeout_ms_max / 1000, on_reply, received_at=now)
         call.client = FEED
-        self._limit_wait(call, now)
+        call.limit_wait(now, self._leader_wait_s)
         self.begin(call)
         return call
 
@@ -539,7 +537,7 @@ class Gateway:
         # A watch has spent its time waiting for a change, so its wait for a leader begins only now. It would otherwise
         # fail immediately with NO_LEADER, and its client would avoid a healthy node.
         if call.spec is CHANGES and call.waits_until <= now:
-            self._limit_wait(call, now)
+            call.limit_wait(now, self._leader_wait_s)
         call.expire(now)
         if group == SYSTEM_GROUP:  # Calls to the system group cannot be routed by key.
             call.respond(errors.no_leader(SHARDS[group]))
@@ -676,7 +674,7 @@ class Gateway:
         if call.forwarded or (call.is_long_poll and not call.spec.any_replica):
             return -inf
         if call.can_redirect:
-            return call.received_at + self._limits.read_point_wait_ms / 1000
+            return call.received_at + self._leader_wait_s
         return inf
 
     def _schedule_retry(self) -> None:

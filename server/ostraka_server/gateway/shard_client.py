@@ -13,7 +13,6 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from math import inf
 from random import Random
 from typing import NamedTuple, Protocol
 
@@ -132,20 +131,21 @@ class ShardClient:
         self._is_check_scheduled = False
 
     async def request(
-        self, command: Command, deadline: float, *, waits_until: float = inf, shared: bool = False
+        self, command: Command, deadline: float, *, wait_s: float | None = None, shared: bool = False
     ) -> Reply:
         """Send one of this node's own commands to the shard that holds its keys, and return the reply.
 
         The command waits for a leader until the deadline. It bypasses admission control on this node. If the caller is
-        cancelled, so is the request, and a write that has not been proposed yet is dropped. See `Call` for the
-        keyword arguments.
+        cancelled, so is the request, and a write that has not been proposed yet is dropped. See `Call.limit_wait` for
+        `wait_s`, and `Call.is_shared` for `shared`.
         """
 
         def start(on_reply: OnReply) -> Call:
             forwarded = command.HasField("commit")  # A commit is valid only under its coordinator's own ballot.
             now = self._clock.now()
             call = Call(command.SerializeToString(), command, deadline, on_reply, received_at=now, forwarded=forwarded)
-            call.waits_until = min(deadline, waits_until)
+            if wait_s is not None:
+                call.limit_wait(now, wait_s)
             call.is_shared = shared
             self._router.begin(call)
             return call

@@ -350,6 +350,12 @@ class Group:
         """Return whether the current state is recent enough for a read that allows stale data."""
         return self.read_index.is_recent_enough(call, self.machine, self._clock.now())
 
+    def read_stale(self, call: Call) -> None:
+        """Serve a read that `can_read_locally` allows, and keep the state current for the next one."""
+        if self.read_index.note_stale_read(call, self._clock.now()):
+            self._request_index_for_watches()
+        self.read_locally(call)
+
     def read_locally(self, call: Call) -> None:
         """Serve a read from the current state, however old it is. The read is rerouted if the store is damaged."""
         if self.applier.is_within_entry:

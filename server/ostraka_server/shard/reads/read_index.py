@@ -21,18 +21,27 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka.v1.common_pb2 import SERIALIZABLE
+from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.phases import Phase
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.agenda import Duty
+from ostraka_server.shard.reads.leader_contact import extend_wait
 from ostraka_server.values import Ballot, ReplicaId
+
+TIMEOUT_SHARE = 0.4
+"""The first timeout of a read index request, as a share of the election timeout. It is at least two heartbeats.
+
+A request takes up to two round trips, and the manual advises an election timeout of six.
+"""
 
 BACKOFF_DOUBLINGS = 4
 """The timeout of a read index request doubles after each consecutive timeout, up to this many times."""
@@ -56,7 +65,7 @@ READER_S = 1.0
 """A follower counts as serving reads for this long after it has requested a read index."""
 
 WATCHED_INTERVAL_S = 1.0
-"""The interval at which a replica that serves watches requests a read index."""
+"""The interval at which a replica that serves watches or serializable reads requests a read index."""
 
 WATCHER_S = 2.5 * WATCHED_INTERVAL_S
 """A follower counts as serving watches for this long after a request with `is_watched`."""
@@ -77,7 +86,7 @@ class ReadIndexRequest:
     ballot: Ballot
     nonce: int
     is_watched: bool = False
-    """Whether the follower serves watches, and therefore needs to learn of each decision immediately."""
+    """Whether the follower needs to learn of each decision immediately, for watches or for serializable reads."""
 
 
 @dataclass(slots=True)
@@ -222,9 +231,15 @@ class PendingReads:
         confirmed   The number is in `_confirmed`, until `take_ready` finds that its index has been applied.
     """
 
-    def __init__(self, clock: Clock, first_number: int = 1, on_queued: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        first_number: int = 1,
+        on_queued: Callable[[], None] = lambda: None,
+        extend: Callable[[Call], float] | None = None,
+    ) -> None:
         self._on_queued = on_queued
-        self._calls = DeadlineQueue[int](clock, phase=Phase.CONSENSUS)
+        self._calls = DeadlineQueue[int](clock, phase=Phase.CONSENSUS, extend=extend)
         self._next_number = first_number
         self._requested_at: dict[int, float] = {}
         """The start time of each unconfirmed request, by its number."""
@@ -256,8 +271,7 @@ class PendingReads:
     def add(self, call: Call) -> None:
         """Queue a read for the next read index request."""
         # A request that is already in flight may miss a write that was acknowledged before this read arrived.
-        # This node may be the only one that is partitioned, so a read that allows stale data or can be sent to another
-        # node waits only for `limits.read_point_wait_ms`, which `waits_until` reflects.
+        # This node may be the only one that is partitioned, which limits the wait (`leader_contact.py`).
         self._calls.add(call, self._next_number, call.waits_until)
         self._on_queued()
 
@@ -343,19 +357,22 @@ class ReadIndex:
         """
         self.duty = Duty("read index", self._has_work, lambda: self.deadline)
         """Announced while `step` has work."""
-        self.pending = PendingReads(clock, first_nonce, self.duty.announce)
+        self.pending = PendingReads(clock, first_nonce, self.duty.announce, partial(extend_wait, replica))
         self._replica = replica
         self._send = send
         self._round_trip_to = round_trip_to
         self._last_request_at = -inf
         self._interval_s: float | None = None
         """The time from the latest request to an overlapping one: inf if they do not overlap, None until computed."""
-        self._outgoing = OutgoingRequests(2 * replica.config.heartbeat_s)
+        config = replica.config
+        self._outgoing = OutgoingRequests(max(2 * config.heartbeat_s, TIMEOUT_SHARE * config.election_timeout_s))
         self._incoming = IncomingRequests()
         self._reader_until: dict[ReplicaId, float] = {}
         """The time until which each follower counts as serving reads or watches."""
         self.watched_until = -inf
         """The time until which some follower counts as serving watches."""
+        self._announced_until = -inf
+        """The time until which serializable reads need not ask the leader again to announce its decisions."""
         self._unreported_decision: tuple[ReplicaId, ReadIndexResponse] | None = None
         """The leader and its response that reports a newly decided slot, until `report_decided` passes it on."""
 
@@ -524,6 +541,21 @@ class ReadIndex:
             for replica, message in self._incoming.confirm(number, slot, self._replica.ballot):
                 self._send(replica, message)
         confirmed.clear()
+
+    def note_stale_read(self, call: Call, now: float) -> bool:
+        """Record a read that needs no read index. Return whether to request one on behalf of the next such reads.
+
+        Like the request for watches, that makes the leader announce its decisions, instead of leaving them to the next
+        heartbeat. Only a serializable read of the latest data gains from that.
+        """
+        if now < self._announced_until or self._replica.leads:
+            return False
+        request = call.read_options
+        reads_only_revision = isinstance(request, RangeRequest) and request.count_only and request.without_count
+        if request.strength != SERIALIZABLE or request.revision or request.at_unix_ms or reads_only_revision:
+            return False
+        self._announced_until = now + WATCHED_INTERVAL_S
+        return True
 
     def is_recent_enough(self, call: Call, machine: Machine, now: float) -> bool:
         """Return whether a serializable or bounded read can be served from the machine without a read index."""

@@ -41,7 +41,9 @@ from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claim, Claims, claims_of_share
 from ostraka_server.machine.txn.failed_parts import claims_if_failed, is_bound_to_fail
 from ostraka_server.machine.txn.staging import name_of
+from ostraka_server.paxos import Replica
 from ostraka_server.shard.proposals import PendingWrites
+from ostraka_server.shard.reads.leader_contact import extend_wait
 from ostraka_server.shard.waits.wait_die import Waiter, choose_victims, timestamp_of
 
 BATCH_WAIT_S = 0.25
@@ -70,7 +72,13 @@ class ClaimWaits:
     """The calls of one replica that are blocked by the claims (intents) of cross-shard transactions."""
 
     def __init__(
-        self, clock: Clock, writes: PendingWrites, *, on_blocked: Callable[[], None], wake: Callable[[], None]
+        self,
+        clock: Clock,
+        replica: Replica,
+        writes: PendingWrites,
+        *,
+        on_blocked: Callable[[], None],
+        wake: Callable[[], None],
     ) -> None:
         """Create the queue of calls that wait for cross-shard transactions to release their keys.
 
@@ -78,10 +86,13 @@ class ClaimWaits:
         `wake` when `take_unblocked` should be called.
         """
         self._clock = clock
+        self._replica = replica
         self._writes = writes
         self._on_blocked = on_blocked
         self._wake = wake
-        self._waiting = DeadlineQueue[_Wait](clock, self._on_timeout, self._on_drop, phase=Phase.CLAIM)
+        self._waiting = DeadlineQueue[_Wait](
+            clock, self._on_timeout, self._on_drop, phase=Phase.CLAIM, extend=self._extend
+        )
         self._waiting_claims = Claims()
         """The claims (intents) on everything that the waiting calls would access."""
         self._aborted: dict[bytes, None] = {}
@@ -266,6 +277,10 @@ class ClaimWaits:
         self._checked_state = None
         if self._waiting:  # Calls that were queued behind this one may be able to continue.
             self._wake()
+
+    def _extend(self, call: Call) -> float:
+        """Return until when a call may still wait. A batch may not, because it would delay its unrelated requests."""
+        return extend_wait(self._replica, call) if call.size == 1 else -inf
 
     def _on_timeout(self, call: Call) -> None:
         if call.deadline <= self._clock.now():

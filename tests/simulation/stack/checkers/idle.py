@@ -36,7 +36,7 @@ KEPT: Mapping[str, Set[str]] = {
     # on nodes
     "gateway.admission.Admission": {"_decoded_rejections", "_interval_end"},
     "gateway.pacing.Pacer": {"_node", "_wait_s", "_pipelines"},
-    "gateway.gateway.Gateway": {"_node", "backend", "watches_rejected", "serves_test_kit"},
+    "gateway.gateway.Gateway": {"_node", "_leader_wait_s", "backend", "watches_rejected", "serves_test_kit"},
     "gateway.shard_client.ShardClient": {
         "forwarded_calls",
         "_node",
@@ -63,7 +63,7 @@ KEPT: Mapping[str, Set[str]] = {
     "shard.waits.claim_waits.ClaimWaits": {"_checked_state", "_last_id", "_aborted"},
     "machine.txn.staging.Staging": {"_ballot", "ended_reads"},
     "coordination.txn.coordinator.Coordinator": {"_attempts_started"},
-    "coordination.txn.resolver.TxnResolver": set(),
+    "coordination.txn.resolver.TxnResolver": {"_timeout_s"},
     "shard.applier.Backlog": {"_last"},
     "shard.snapshots.source.SnapshotSource": {"_used_at", "taken", "sent_bytes"},
     "shard.snapshots.sink.SnapshotSink": {
