@@ -21,7 +21,7 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.membership.roster import Roster
 
 CHECK_TIMEOUT_S = 1.0
-"""The timeout for checking that the leader responds, and that it belongs to this cluster."""
+"""The shortest timeout for checking that the leader responds, and that it belongs to this cluster."""
 
 WATCH_INTERVAL_S = 1.0
 """How often a node that waits for the response to a forwarded request checks whether the leader has been replaced."""
@@ -61,7 +61,7 @@ class Forwarder:
 
         # A harmless request first finds out whether the node is frozen, down or in another cluster.
         try:
-            await self._check(address, min(CHECK_TIMEOUT_S, timeout_s / 2))
+            await self._check(address, min(self._check_timeout_s, timeout_s / 2))
         except TransportError as failed:
             reply = errors.connection_lost(leader, surely_not_done=True)
             reply.error.message += f" ({failed.error.message})"
@@ -85,6 +85,11 @@ class Forwarder:
         # This is reached only if `_watch` has interrupted the request, which the leader may have executed.
         raise RequestFailed(errors.connection_lost(leader, surely_not_done=False))
 
+    @property
+    def _check_timeout_s(self) -> float:
+        """The timeout of a check. An operator who has slow links has raised the election timeout."""
+        return max(CHECK_TIMEOUT_S, self._local.groups[SYSTEM_GROUP].replica.config.election_timeout_s)
+
     async def _check(self, address: str, timeout_s: float) -> None:
         """Raise TransportError unless a node of this cluster responds at an address."""
         checked = OneCluster(self._clients, self._local.groups[SYSTEM_GROUP].cluster)
@@ -101,7 +106,7 @@ class Forwarder:
             if self._local.table.leader_of(group) in (leader, None):
                 continue
             try:
-                await self._check(address, CHECK_TIMEOUT_S)
+                await self._check(address, self._check_timeout_s)
             except TransportError:
                 abandon()
                 return

@@ -447,8 +447,9 @@ class LeaderBalancer:
     async def _reason_to_decline(self, name: str) -> _Decline | None:
         """Request a node's status, and return why it must not lead another shard now, or None."""
         address = self._roster.client_addresses[name]
+        timeout_s = max(CHECK_INTERVAL_S, self._election_timeout_s)  # The latter is raised for slow links.
         try:
-            status = await STATUS.call(self._transport, address, StatusRequest(), CHECK_INTERVAL_S)
+            status = await STATUS.call(self._transport, address, StatusRequest(), timeout_s)
         except TransportError as failed:
             return _Decline(f"the status request failed: {failed}")
         if status.declines_shards:

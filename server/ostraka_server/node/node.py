@@ -672,7 +672,7 @@ def open_gateway(
         clock=clock,
         random=gateway.random,
     )
-    transactions = Coordinator(shards, gateway.begin, clock)
+    transactions = Coordinator(shards, gateway.begin, clock, config.paxos.election_timeout_ms / 1000)
     scatter = ScatterGather(MERGES, shards, gateway.begin, config.limits.range_response_bytes_max, clock)
     gateway.open(Backend(shards, transactions, scatter))
     return transactions

@@ -43,6 +43,8 @@ from ostraka_server.wire.membership_pb2 import PlannedSplit
 STARTUP_S = 60.0
 """How long after verifying its stores a node waits for shards that only affect it while it is starting."""
 
+POLL_TIMEOUT_S = 1.0
+
 STEP_REPLICAS = 32
 """The number of replicas whose status is collected in one iteration of the event loop. Each takes about 0.3 ms."""
 
@@ -109,6 +111,11 @@ class NodeStatus:
         """This node's replicas by group number. There are none before it serves, and they change as shards move."""
         serving = self.serving()
         return {} if serving is None else serving.replicas.groups
+
+    @property
+    def poll_timeout_s(self) -> float:
+        """How long a report waits for another node. An operator who has slow links has raised the election timeout."""
+        return max(POLL_TIMEOUT_S, self._config.paxos.election_timeout_ms / 1000)
 
     @property
     def header(self) -> ResponseHeader:

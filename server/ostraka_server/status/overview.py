@@ -44,7 +44,6 @@ from ostraka_server.status.steps import run_steps
 
 POLL_SHARED_S: Final = 1.0
 """Requests that arrive within this time after the start of a poll use its result."""
-POLL_TIMEOUT_S: Final = 1.0
 TRANSACTIONS_MAX = 20
 
 Outcomes = Mapping[str, StatusResponse | OstrakaError]
@@ -69,7 +68,7 @@ class Overview:
         self._background = Background()
 
     async def document(self) -> dict[str, object]:
-        """Return the content of /status.json. This waits for the other nodes for at most `POLL_TIMEOUT_S`."""
+        """Return the content of /status.json. This waits for the other nodes for at most `poll_timeout_s`."""
         others = await asyncio.shield(self._shared_poll())
         own = await run_steps(self._status.report_in_steps(with_samples=True))
         report = await run_steps(self._status.nodes())
@@ -135,10 +134,10 @@ class Overview:
         address = member.client_address
         try:
             if not self._status.has_route_to(member.node):
-                await probe_client_port(self._clients, address, POLL_TIMEOUT_S)
+                await probe_client_port(self._clients, address, self._status.poll_timeout_s)
                 return reports.NoLink("there is no replica connection to it")
             transport = OneCluster(self._clients, self._status.header.cluster)
-            return await STATUS.call(transport, address, StatusRequest(samples=True), POLL_TIMEOUT_S)
+            return await STATUS.call(transport, address, StatusRequest(samples=True), self._status.poll_timeout_s)
         except TransportError:
             return ConnectionLost(f"the request of {self._status.name} failed or timed out")
 

@@ -18,8 +18,6 @@ from ostraka_server.activity.observer import Observer
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.steps import run_steps
 
-POLL_TIMEOUT_S: Final = 1.0
-
 POLL_SHARED_S: Final = 1.0
 """Equal requests that arrive within this time share one poll, which bounds the load that viewers can cause."""
 
@@ -107,7 +105,7 @@ class ClusterTop:
             return None
         transport = OneCluster(self._clients, self._status.header.cluster)
         try:
-            response = await TOP.call(transport, member.client_address, request, POLL_TIMEOUT_S)
+            response = await TOP.call(transport, member.client_address, request, self._status.poll_timeout_s)
         except TransportError:
             return None
 

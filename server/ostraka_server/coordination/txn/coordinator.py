@@ -103,12 +103,17 @@ class _Retries:
 class Coordinator:
     """Coordinates two-phase commit for cross-shard transactions on one node, retrying each until it has a result."""
 
-    def __init__(self, shards: ShardClient, route: Callable[[Call], None], clock: Clock) -> None:
-        """`route` takes a call back if this node no longer leads its anchor."""
+    def __init__(
+        self, shards: ShardClient, route: Callable[[Call], None], clock: Clock, election_timeout_s: float
+    ) -> None:
+        """`route` takes a call back if this node no longer leads its anchor.
+
+        The timeouts of the coordinator's own requests grow with the election timeout, which is raised for slow links.
+        """
         self._shards = shards
         self._clock = clock
-        self._resolver = TxnResolver(shards, clock)
-        self._outages = Outages(shards, clock)
+        self._resolver = TxnResolver(shards, clock, election_timeout_s)
+        self._outages = Outages(shards, clock, election_timeout_s)
         self._tasks = CallTasks(route, clock, self._timeout_error)
         self._shared_reads = SharedReads()
         self.stats = TransactionStats()

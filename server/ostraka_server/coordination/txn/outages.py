@@ -24,13 +24,17 @@ CHECK_INTERVAL_S = 0.25
 PROBE_TIMEOUT_S = 0.5
 """How long an attempt keeps its claims while it probes a shard. This bridges a leader transfer or a relay's delay."""
 
+PROBE_SHARE = 0.7
+"""A probe may also take this share of the election timeout, which is four round trips if it follows the manual."""
+
 
 class Outages:
     """Detects the shards that are down, before and during an attempt at a cross-shard transaction."""
 
-    def __init__(self, shards: ShardClient, clock: Clock) -> None:
+    def __init__(self, shards: ShardClient, clock: Clock, election_timeout_s: float) -> None:
         self._shards = shards
         self._clock = clock
+        self._probe_timeout_s = max(PROBE_TIMEOUT_S, PROBE_SHARE * election_timeout_s)
         self._background = Background()
 
     async def wait_for(self, keys: Iterable[bytes], deadline: float) -> bool:
@@ -58,7 +62,7 @@ class Outages:
     async def _check_until_down(self, awaited: Callable[[], Collection[bytes]], on_down: Callable[[], None]) -> None:
         while True:
             keys = list(awaited())
-            is_up = await self.wait_for(keys, self._clock.now() + PROBE_TIMEOUT_S)
+            is_up = await self.wait_for(keys, self._clock.now() + self._probe_timeout_s)
             # The attempt may have had its responses during the probe.
             if not is_up and any(key in awaited() and self._is_suspect(key) for key in keys):
                 on_down()

@@ -36,7 +36,7 @@ TIMEOUT_S = 1.0
 """The shortest timeout of a request that finishes a cross-shard transaction or asks for its outcome."""
 
 TIMEOUT_MAX_S = 8.0
-"""The longest timeout of such a request."""
+"""The longest timeout of such a request. A longer election timeout takes precedence over both limits."""
 
 FORGET_S = 0.5
 """How long finished transactions are collected, so that one log entry removes all of their commit records."""
@@ -77,9 +77,10 @@ class _AgedRecord(NamedTuple):
 class TxnResolver:
     """Finishes cross-shard transactions: applies or discards their staged parts, and removes their commit records."""
 
-    def __init__(self, shards: ShardClient, clock: Clock) -> None:
+    def __init__(self, shards: ShardClient, clock: Clock, election_timeout_s: float) -> None:
         self._shards = shards
         self._clock = clock
+        self._timeout_s = max(TIMEOUT_S, election_timeout_s)
         self._background = Background()
         self._in_progress: set[bytes] = set()
         """The attempts for which a task is running, by their `name_of`."""
@@ -239,7 +240,7 @@ class TxnResolver:
         """
         now = self._clock.now()
         age_s = now - self._first_seen.get(name_of(attempt), now)
-        return now + min(max(TIMEOUT_S, age_s), TIMEOUT_MAX_S)
+        return now + max(self._timeout_s, min(age_s, TIMEOUT_MAX_S))
 
     def _start_once(self, name: bytes, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background, unless a task for the transaction attempt `name` is already running."""
