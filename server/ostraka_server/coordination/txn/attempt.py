@@ -399,5 +399,5 @@ class AttemptRun(Run):
 
 
 def is_wide(plan: TxnPlan) -> bool:
-    """Return whether a transaction has so many participants that it will probably meet a claim in one of them."""
+    """Return whether a transaction is wide, so that it will probably meet a claim in one of its participants."""
     return len(plan.participants) > NARROW_MAX
