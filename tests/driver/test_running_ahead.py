@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
+
+import pytest
 
 from ostraka_server.driver import driver
-from ostraka_server.driver.driver import LATE_DISK_S, SLOW_DISK_S
+from ostraka_server.driver.driver import LATE_DISK_S, LATE_DISK_S_MAX, SLOW_DISK_S
 from ostraka_server.epochs import recovery_ballot
 from ostraka_server.paxos import messages as m
 from ostraka_server.recovery.survivor import _inspect_open_replica
@@ -128,6 +131,28 @@ async def test_a_sync_is_late_by_its_own_duration_and_not_by_the_timer_of_an_ear
     await clock.sleep(0.9 * LATE_DISK_S)
     assert not rig.group.applier.is_ahead
     await clock.sleep(0.2 * LATE_DISK_S)
+    assert rig.group.applier.is_ahead
+    await end(rig)
+
+
+@pytest.mark.parametrize(("step_s", "late_s"), [(0.001, LATE_DISK_S), (0.005, 0.02), (0.1, LATE_DISK_S_MAX)])
+@virtual_time
+async def test_a_node_whose_steps_take_long_waits_longer_for_its_sync(clock, step_s, late_s):
+    rig = DriverRig(clock)
+    await rig.follow(b"")
+    await clock.sleep(LATE_DISK_S_MAX)
+    step = rig.group.step
+
+    def step_slowly(now):
+        clock._selector.now += step_s
+        return step(now)
+
+    rig.runner.gate.clear()
+    with patch.object(rig.group, "step", step_slowly):
+        await decide(rig, 2)
+    await clock.sleep(0.9 * late_s)
+    assert not rig.group.applier.is_ahead
+    await clock.sleep(0.2 * late_s)
     assert rig.group.applier.is_ahead
     await end(rig)
 

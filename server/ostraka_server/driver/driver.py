@@ -39,6 +39,13 @@ DECIDED_BYTES_MAX = 1 << 20
 LATE_DISK_S = 0.005
 """If the log is busy for longer, the groups run ahead of it. Until then, their input forms the next batch."""
 
+LATE_STEP_TIMES = 4
+"""The log is late only after this multiple of the time that the groups' steps have taken, because running ahead repeats
+those steps with smaller batches. A node that is short of CPU time would lose more by that than by waiting."""
+
+LATE_DISK_S_MAX = 0.05
+"""The log is late after this long, however busy the node is."""
+
 LOG_BACKLOG_BYTES_MAX = 32 << 20
 """The payload bytes of all groups that may wait for the next sync while the groups run ahead of the log."""
 
@@ -133,9 +140,11 @@ class Driver:
         """Queues a message for another replica."""
         self.disk_busy_since = inf
         """The time since which the driver has been waiting for the disk, or infinity."""
+        self._working_since = -inf
+        """The start of the current iteration, or the end of its latest wait for the disk."""
         self._has_late_timer = False
         self._late_wait_began = -inf
-        """The value of `disk_busy_since` in the latest wait that has lasted for `LATE_DISK_S`."""
+        """The value of `disk_busy_since` in the latest wait that has become late."""
         self.backlog_bytes = 0
         """The payload bytes of the entries that the groups have accepted while they ran ahead of the log."""
         self.on_long_wait: Callable[[], None] = lambda: None
@@ -261,7 +270,7 @@ class Driver:
 
     async def iterate(self) -> bool:
         """Persist, sync, send and apply once for all groups that have work. Return whether the log was synced."""
-        began = self._clock.now()
+        began = self._working_since = self._clock.now()
         if self._outbox.batches_heartbeats and began >= self._schedule.next_deadline:
             self._send_idle_heartbeats(began)
 
@@ -449,7 +458,7 @@ class Driver:
                     continue
             await schedule.sleep(schedule.next_consensus_deadline)
 
-        now = self._clock.now()
+        now = self._working_since = self._clock.now()
         if now - self.disk_busy_since >= LONG_DISK_WAIT_S:
             self._long_disk_waits.append((self.disk_busy_since, now))
         self.disk_busy_since = inf
@@ -462,8 +471,10 @@ class Driver:
         self._outbox.send()
 
     def _set_late_timer(self) -> None:
+        wait_began = self.disk_busy_since
+        busy_wait_s = min(LATE_STEP_TIMES * (wait_began - self._working_since), LATE_DISK_S_MAX)
         self._has_late_timer = True
-        self._clock.call_at(self.disk_busy_since + LATE_DISK_S, partial(self._on_late_timer, self.disk_busy_since))
+        self._clock.call_at(wait_began + max(LATE_DISK_S, busy_wait_s), partial(self._on_late_timer, wait_began))
 
     def _on_late_timer(self, wait_began: float) -> None:
         self._has_late_timer = False
