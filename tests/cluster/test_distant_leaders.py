@@ -11,6 +11,7 @@ from ostraka_server.hosting import disk_speed
 from tests.simulation.stack.helpers import upgrades
 from tests.simulation.stack.helpers.leaders import assert_no_election, avoided, leaders
 from tests.simulation.stack.helpers.placement import sharded
+from tests.simulation.stack.scenarios.late_logs import steady_writes
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.simulator.sites import Distance
 from tests.simulation.tiers import TIERS
@@ -119,7 +120,8 @@ def test_the_successor_is_the_near_voter(cause, follower):
             await client.drain_node(leader.name)
         else:
             leader.disk.sync_s = 0.2
-            await client.put("key", "value")
+            async with steady_writes(cluster):
+                await cluster.until(lambda: cluster.leader is not leader, 15.0)
         await cluster.until(lambda: cluster.leader not in (None, leader), 15.0)
         assert cluster.leader in near
 

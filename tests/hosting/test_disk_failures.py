@@ -9,6 +9,7 @@ from ostraka.cli.survey import survey
 from ostraka.errors import DeadlineExceeded, Overloaded
 from ostraka.txn import Delete, Put, exists
 from ostraka_server.config import KiB, Log, Store
+from ostraka_server.driver.driver import SLOW_DISK_S
 from ostraka_server.hosting.disk_monitor import HUNG_STORE_S
 from ostraka_server.hosting.space_recovery import SHORTEN_LOG_AFTER_S
 from ostraka_server.shard.checkpoint import compaction
@@ -233,6 +234,8 @@ def test_a_leader_with_a_hung_disk_sends_its_clients_to_the_new_leader_and_retur
         await client.put("counter", "0")
         async with proxied.watch("counter") as watch:
             hang(cluster, hung, 20)
+            await client.put("first", "the hung sync")
+            await cluster.sleep(SLOW_DISK_S)  # Until then, the node runs ahead of its log.
             increments = await asyncio.gather(client.increment("counter"), proxied.increment("counter"))
             assert sorted(increments) == [1, 2]
             assert [(await anext(watch)).value for _ in increments] == [b"1", b"2"]

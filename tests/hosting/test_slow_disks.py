@@ -36,6 +36,7 @@ def test_a_failed_node_that_waits_for_its_disk_meets_deadlines_and_rejects_new_r
     async def scenario(cluster: Cluster) -> None:
         leader, replies = cluster.must_lead, list[Reply]()
         await cluster.client().put("for the store", "")
+        cluster.followers[0].kill()  # The quorum now needs the leader's disk.
         leader.disk.slowness["log"] = 1e7
         put = Command(put=PutRequest(key=b"a")).SerializeToString()
         leader.process.call(leader.up.gateway.submit, put, 6000, replies.append)

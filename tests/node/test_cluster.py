@@ -203,7 +203,8 @@ def test_calls_beyond_the_in_flight_limit_are_rejected_as_overloaded() -> None:
         leader = cluster.must_lead
         async with cluster.client(leader.address) as client:
             await client.put("first", "v")
-            leader.disk.slowness["log"] = 1000.0
+            for node in cluster.nodes:
+                node.disk.sync_s = 0.5
             outcomes = await asyncio.gather(  # The option prevents batching.
                 *(client.put(f"{i}", "v", prev=True, timeout=0.2) for i in range(50)), return_exceptions=True
             )
