@@ -86,6 +86,23 @@ def test_a_leader_hands_over_if_its_clients_wait_for_its_disk(cause, monkeypatch
 
 
 @pytest.mark.deep
+def test_the_size_of_a_full_backlog_does_not_excuse_the_sync_for_which_clients_wait(monkeypatch):
+    monkeypatch.setattr(driver, "LOG_BACKLOG_BYTES_MAX", 3200)
+    monkeypatch.setattr(disk_speed, "ORDINARY_SYNC_BYTES", 100)
+
+    async def scenario(cluster):
+        await sharded(cluster)
+        slow = cluster.must_lead
+        async with steady_writes(cluster, 0.01):
+            slow.disk.transfer_s = lambda: 2.0 * (slow.up.replicas.driver.unfinished_sync[1] >= 3200)
+            await cluster.client().put("large", bytes(3200))
+            await cluster.until(lambda: cluster.leader not in (None, slow), 1.5)
+        slow.disk.transfer_s = lambda: 0.0
+
+    run(scenario)
+
+
+@pytest.mark.deep
 @pytest.mark.parametrize("other", ["is down", "stalls too"])
 def test_a_leader_stays_if_the_quorum_needs_its_disk(other):
     async def scenario(cluster):

@@ -32,6 +32,9 @@ SLOW_MAX_S = 3600.0
 HAND_OVER_S = SLOW_DISK_S - 0.3
 """After this long in one sync, leaders hand over, so that their successors are elected before the node falls silent."""
 
+SIZE_DISCOUNT_MAX = 8
+"""A sync for which clients wait is scaled down by at most this factor. A slow disk makes its own syncs large."""
+
 log = logging.getLogger("ostraka.node")
 
 
@@ -116,7 +119,7 @@ class SlowNode:
         waited_s, size = driver.unfinished_sync
         if waited_s >= HAND_OVER_S or driver.is_backlog_full:
             blocked = led
-        sync_s = scaled_s(waited_s, size)
+        sync_s = max(scaled_s(waited_s, size), waited_s / SIZE_DISCOUNT_MAX)
         if sync_s > FLOOR_S and self._yield_for_disk(blocked, sync_s):
             self._stay_slow(Slowness.DISK)
             self._board.on_news()
