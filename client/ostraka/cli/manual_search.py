@@ -4,18 +4,23 @@ A section matches if it contains any word of the query, because a question usual
 Its score is a variant of BM25: a rare word counts more than a common one, and repeating a word adds less and less. A
 word also counts for being in the heading, and for standing in one line with other words of the query, because each line
 of the manual is one sentence or one row of a table.
+
+Most questions describe a task, and the manual names a task in three places, which all count as headings: the heading
+itself, the sentence that summarizes a command or a method, and the first cell of a row in a table of tasks. Such a row
+competes as if it were a section, because the rows around it are about other tasks.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from itertools import pairwise
+from operator import itemgetter
 from typing import Final, NamedTuple
 
-from ostraka.cli.manual import Manual, Page
+from ostraka.cli.manual import Manual, Page, Section
 from ostraka.cli.word_forms import forms_of, is_filler, synonyms_of
 
 EXCERPT_CHARACTERS: Final = 100
@@ -28,6 +33,9 @@ _HEADING_WEIGHT: Final = 1.0
 _PAGE_TITLE_WEIGHT: Final = 0.4
 _LINE_WEIGHT: Final = 0.7
 _PHRASE_WEIGHT: Final = 0.3
+
+_FOCUS_WEIGHT: Final = 2.0
+"""This is added to the weight of a heading, in proportion to the share of its keywords that the query has."""
 
 _USUAL_SECTION_WORDS: Final = 150
 """In a longer section, a word must occur more often to count as much."""
@@ -43,6 +51,11 @@ _BETWEEN_PARTS: Final = re.compile(r"_|(?<=[a-z])(?=[A-Z][a-z])")
 _CONTRACTION: Final = re.compile(r"\w+n['\u2019]t\b|['\u2019](?:s|m|re|ve|ll|d)\b")
 _LINK: Final = re.compile(r"!?\[([^\[\]]*)\]\([^)]*\)")
 _MARKUP: Final = re.compile(r"^\s*```.*|<!--.*?-->|`|\*\*", re.MULTILINE)
+_TASK_TABLE: Final = re.compile(r"^\| To \|.*\n.*\n((?:\|.*\n?)+)", re.MULTILINE)
+_SUMMARIZED_PAGES: Final = re.compile(r"commands|api-.*")
+"""Their headings are names, and the first sentence of a section says what the name does."""
+_CODE_BLOCK: Final = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
+_SENTENCE: Final = re.compile(r"^[A-Z].*", re.MULTILINE)
 
 _Term = frozenset[str]
 """The words of the manual that match one word of a query."""
@@ -58,7 +71,7 @@ class Match(NamedTuple):
 
 
 class _Candidate(NamedTuple):
-    """A section without its markup, and its words."""
+    """A section or a row of its table of tasks, without the markup, and its words."""
 
     reference: str
     title: str
@@ -66,6 +79,7 @@ class _Candidate(NamedTuple):
     page_factor: float
     page_title_words: Sequence[str]
     title_words: Sequence[str]
+    """The words of the heading and the summary, or of a row's first cell."""
     body_words: Sequence[str]
     vocabulary: frozenset[str]
     """The words of the title and the body."""
@@ -83,13 +97,18 @@ def search(manual: Manual, words: Sequence[str]) -> list[Match]:
     weights = _weights(map(_term, keywords), candidates)
     phrases = list(pairwise(map(_term, words)))
 
-    scores: dict[Match, float] = {}
+    scored = []
     for candidate in candidates:
         if _weight_of(candidate.vocabulary, weights) > 0:
             line = _best_line(candidate.body, weights)
             match = Match(candidate.reference, candidate.title, _excerpt(line, weights))
-            scores[match] = _score(candidate, line, weights, phrases)
-    return sorted(scores, key=lambda match: scores[match], reverse=True)
+            scored.append((_score(candidate, line, weights, phrases), match))
+    scored.sort(key=itemgetter(0), reverse=True)
+
+    best_by_section: dict[str, Match] = {}
+    for _, match in scored:
+        best_by_section.setdefault(match.section, match)
+    return list(best_by_section.values())
 
 
 def _term(word: str) -> _Term:
@@ -108,24 +127,37 @@ def _candidates(page: Page) -> list[_Candidate]:
 
     candidates = []
     for section in sections:
-        title = _plain(section.title)
-        body = _plain(section.body)
-        title_words = _words_in(title)
-        body_words = _words_in(body)
-        vocabulary = frozenset(title_words + body_words)
-        candidates.append(
-            _Candidate(
-                reference=section.reference,
-                title=title,
-                body=body,
-                page_factor=factor,
-                page_title_words=page_title_words,
-                title_words=title_words,
-                body_words=body_words,
-                vocabulary=vocabulary,
+        for heading, text in _passages(page, section):
+            body = _plain(text)
+            title_words = _words_in(_plain(heading))
+            body_words = _words_in(body)
+            candidates.append(
+                _Candidate(
+                    reference=section.reference,
+                    title=_plain(section.title),
+                    body=body,
+                    page_factor=factor,
+                    page_title_words=page_title_words,
+                    title_words=title_words,
+                    body_words=body_words,
+                    vocabulary=frozenset(title_words + body_words),
+                )
             )
-        )
     return candidates
+
+
+def _passages(page: Page, section: Section) -> Iterator[tuple[str, str]]:
+    """Yield the heading and the text of a section, and then those of each row in its tables of tasks."""
+    heading = section.title
+    if _SUMMARIZED_PAGES.fullmatch(page.name):
+        summary = _SENTENCE.search(_CODE_BLOCK.sub("", section.body))
+        if summary:
+            heading = f"{heading} {summary[0]}"
+    yield heading, _TASK_TABLE.sub("", section.body)
+
+    for rows in _TASK_TABLE.findall(section.body):
+        for row in rows.splitlines():
+            yield row.split("|")[1], row
 
 
 def _plain(markdown: str) -> str:
@@ -177,11 +209,14 @@ def _score(
             in_phrases += weights.get(first, 0) + weights.get(second, 0)
 
     in_heading = _weight_of(candidate.title_words, weights)
+    heading_keywords = {word for word in candidate.title_words if not is_filler(word)}
+    matched_keywords = [word for word in heading_keywords if _weight_of([word], weights)]
+    focus = len(matched_keywords) / max(1, len(heading_keywords))
     in_page_title = _weight_of(candidate.page_title_words, weights)
     in_best_line = _weight_of(_words_in(best_line), weights)
     total = (
         in_body
-        + _HEADING_WEIGHT * in_heading
+        + (_HEADING_WEIGHT + _FOCUS_WEIGHT * focus) * in_heading
         + _PAGE_TITLE_WEIGHT * in_page_title
         + _LINE_WEIGHT * max(in_heading, in_best_line)  # The heading is a line too.
         + _PHRASE_WEIGHT * in_phrases

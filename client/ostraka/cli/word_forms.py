@@ -26,11 +26,11 @@ _TO_BASE: Final = (
 """The pattern of each kind of inflected word, and the template of its base form."""
 
 _FILLER: Final = re.compile(
-    r"an?|the|this|that|these|those|it|its|there|some|any|i|me|my|we|our|you|your|"
+    r"an?|the|this|that|these|those|it|its|there|some|any|another|i|me|my|we|our|you|your|"
     r"am|is|are|was|were|be|been|do|does|did|has|have|can|cannot|could|should|would|will|"
     r"how|what|when|where|which|why|and|or|but|if|not|so|than|"
-    r"about|as|at|by|for|from|in|into|of|on|to|with|"
-    r"ostraka|use|using|want|need|way|possible|happens?|much"
+    r"about|as|at|by|for|from|in|into|of|on|to|under|with|"
+    r"ostraka|use|using|want|need|way|possible|happens?|much|see|look|make|know|tell"
 )
 
 _SYNONYMS: Final = {
@@ -42,23 +42,39 @@ _SYNONYMS: Final = {
     "automatic": ("automatically",),
     "automatically": ("automatic",),
     "big": ("large",),
+    "broken": ("damaged", "lost"),
     "cert": ("certificate",),
+    "clear": ("delete", "purge"),
     "config": ("configure",),
     "consistent": ("consistency",),
+    "daily": ("schedule",),
     "dead": ("down",),
     "decommission": ("remove",),
     "die": ("crash",),
+    "disappear": ("expire", "delete"),
     "downgrade": ("rollback", "roll"),
+    "empty": ("purge",),
     "env": ("environment",),
+    "erase": ("delete",),
+    "everything": ("all",),
     "expire": ("expiry",),
     "export": ("dump",),
+    "gone": ("lost", "down"),
     "healthy": ("health",),
+    "hold": ("held", "holder"),
+    "host": ("node",),
+    "increase": ("increment",),
     "k8s": ("kubernetes",),
+    "machine": ("node",),
+    "many": ("count", "number"),
     "master": ("leader",),
     "max": ("maximum",),
     "maximum": ("max", "limit"),
     "mutex": ("lock",),
+    "nightly": ("schedule",),
+    "old": ("past", "previous"),
     "partition": ("shard",),
+    "previous": ("past", "old"),
     "ram": ("memory",),
     "recover": ("recovery",),
     "refuse": ("reject",),
@@ -67,11 +83,16 @@ _SYNONYMS: Final = {
     "revert": ("undo",),
     "rotate": ("renew",),
     "server": ("node",),
+    "several": ("multiple",),
     "shutdown": ("stop",),
     "ssl": ("tls",),
     "stale": ("staleness",),
     "subscribe": ("watch",),
+    "swap": ("replace",),
+    "together": ("atomically",),
     "ui": ("browser",),
+    "wait": ("waiter",),
+    "wipe": ("delete",),
 }
 """The manual's terms for words that its readers may use instead, and related words that no rule derives."""
 
