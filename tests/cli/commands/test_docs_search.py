@@ -64,6 +64,25 @@ def test_words_in_one_line_count_more_than_scattered_ones(ranking):
     assert ranking("lock lease", **pages) == ["z", "y"]
 
 
+def test_a_heading_without_other_keywords_precedes_a_longer_one(ranking):
+    pages = {"y": "# Renew a lease early\nText.", "z": "# How do I renew a lease?\nText."}
+    assert ranking("renew lease", **pages) == ["z", "y"]
+
+
+def test_a_row_of_a_task_table_counts_as_a_heading_and_its_section_is_listed_once(search, tmp_path):
+    rows = "| Grant a lease | `grant` |\n| Renew a lease | `renew` |\n"
+    (tmp_path / "docs" / "y.md").write_text("# Y\nRenew a lease.\nRenew a lease again.")
+    (tmp_path / "docs" / "z.md").write_text(f"# More tasks\n| To | Use |\n|---|---|\n{rows}")
+    first, *others = json.loads(search("renew a lease", "--json").out)["matches"]
+    assert first == {"section": "z", "title": "More tasks", "excerpt": "Renew a lease | renew"}
+    assert [each["section"] for each in others] == ["y"]
+
+
+def test_the_summary_of_a_command_counts_as_its_heading(ranking):
+    page = "# Commands\n## y\nPrint it.\nRenew a lease.\n## z\n```text\nUsage\n```\nRenew a lease.\nPrint it."
+    assert ranking("renew lease", commands=page) == ["commands#z", "commands#y"]
+
+
 def test_filler_words_match_only_in_a_query_without_other_words(ranking):
     page = "# Z\nHow do I know what I don't know?"
     assert ranking("How do I back up? I don't see Ostraka's backup", z=page) == ["a"]
@@ -131,6 +150,12 @@ def test_a_word_does_not_find_unrelated_words_with_the_same_letters(search, tmp_
         ("maximum value size", "faq#what-is-the-maximum-size"),
         ("thread safe", "faq#is-the-client-thread-safe"),
         ("mock unit test", "faq#how-do-i-mock"),
+        ("delete everything under a prefix", "faq#how-do-i-delete-all-keys"),
+        ("which node is the leader", "faq#which-node-is-the-leader"),
+        ("who is holding my lock", "faq#who-holds-a-lock"),
+        ("see the old value of a key", "faq#how-do-i-read-an-old-value"),
+        ("copy data from staging to production", "faq#how-do-i-copy-data"),
+        ("add another machine to the cluster", "nodes"),
         ("rotate certificates", "tls#renew-a-certificate"),
         ("registering services", "service-discovery"),
         ("deregister", "service-discovery#deregister-an-instance"),
