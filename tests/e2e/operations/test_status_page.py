@@ -58,7 +58,7 @@ def test_the_page_shows_the_cluster_and_detects_a_dead_node(tmp_path: Path) -> N
                     cluster["n2"].signal(signal.SIGCONT)
                     await until_shown(page, "Healthy: 3 of 3 nodes are serving")
                     cluster["n3"].kill()
-                    await until_shown(page, "cannot reach it")
+                    await until_shown(page, "n3 does not respond at")
                     await until_shown(page, "replicas available: shard 1 and the system group.")
                     cluster["n3"].start()
                     await until_shown(page, "Healthy: 3 of 3 nodes are serving")
