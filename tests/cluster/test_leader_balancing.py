@@ -68,13 +68,13 @@ def test_a_node_that_would_reject_writes_gets_no_shards_until_it_has_space():
         client, first, (full, other) = cluster.client(), cluster.must_lead, cluster.followers
         await six_shards(cluster, client)
         reserve = full.up.replicas.reserve
-        needed, reserve._reserve_bytes = reserve._reserve_bytes, 1 << 62
+        full.fill_disk()
         await cluster.until(lambda: reserve.refusal is not None, 2.0)
         cluster.cut_off([full], 5.0)  # Other nodes are elected.
         await shared_by(cluster, (first, other))
         await cluster.sleep(20.0)
         assert led_by(full) == []
-        reserve._reserve_bytes = needed
+        full.free_disk()
         await shared_by(cluster, cluster.nodes)
 
     run(scenario)
@@ -93,7 +93,7 @@ def test_a_node_that_is_not_ready_gets_shards_only_from_a_leader_that_must_leave
             for key in "bc":
                 await client.split(key)
             if is_disk_full:
-                leader.up.replicas.reserve._reserve_bytes = 1 << 62
+                leader.fill_disk()
             await cluster.sleep(8.0)
             assert len(led_by(leader)) == (0 if is_disk_full else 3)
         await cluster.until(lambda: len(led_by(leader)) <= 1, 2 * leader_balancer.DECLINED_S)
@@ -107,7 +107,7 @@ def test_a_node_with_a_full_disk_transfers_its_leadership_so_that_writes_continu
         client = cluster.client()
         await six_shards(cluster, client)
         full = next(node for node in cluster.nodes if node.up.replicas.groups[SYSTEM_GROUP].leads)
-        full.up.replicas.reserve._reserve_bytes = 1 << 62
+        full.fill_disk()
         await cluster.until(lambda: not any(group.leads for group in full.up.replicas.groups.values()), 6.0)
         for key in "abcdef":
             assert (await client.put(key, "v")).revision
@@ -120,7 +120,7 @@ def test_nodes_that_are_all_full_keep_their_shards():
     async def scenario(cluster: Cluster) -> None:
         await six_shards(cluster, cluster.client())
         for node in cluster.nodes:
-            node.up.replicas.reserve._reserve_bytes = 1 << 62
+            node.fill_disk()
         await cluster.sleep(2.0)
         groups = cluster.nodes[0].up.replicas.groups.values()
         ballots = [group.replica.ballot for group in groups]

@@ -185,7 +185,7 @@ def test_the_state_of_a_node_overrides_the_preference(obstacle):
         if obstacle == "is drained":
             await client.drain_node(first.name)
         elif obstacle == "is full":
-            first.up.replicas.reserve._reserve_bytes = 1 << 62
+            first.fill_disk()
         else:
             first.up.serving.control.balancer._election_timeout_s = -1.0  # Every check counts as late.
         await led_by(cluster, second, 6.0)

@@ -136,9 +136,9 @@ def test_a_full_disk_discards_the_copy():
         async with large_shard(cluster, copy_s=3.0):
             splitting = await begin_split(cluster)
             full = cluster.followers[0]
-            full.disk.free_bytes = full.up.replicas.reserve.needed_bytes - 1
+            full.fill_disk()
             await cluster.until(lambda: not has_copy(full), 5.0)
-            full.disk.free_bytes = PLENTY
+            full.free_disk()
             await splitting
 
     assert copies_used(scenario) == 2
@@ -154,7 +154,7 @@ def test_a_split_is_rejected_if_the_disks_have_filled_during_the_copy():
 
         splitting = await begin_split(cluster)
         for host in cluster.nodes:
-            host.disk.free_bytes = host.up.replicas.reserve.needed_bytes - 1
+            host.fill_disk()
         with pytest.raises(OstrakaError, match="does not have enough space"):
             await splitting
         assert not any(map(has_copy, cluster.nodes))

@@ -45,7 +45,7 @@ async def drain(cluster, client, leader, stopping):
 
 
 async def fill_disk(cluster, client, leader, stopping):
-    leader.up.replicas.reserve._reserve_bytes = 1 << 62
+    leader.fill_disk()
 
 
 async def slow_down(cluster, client, leader, stopping):

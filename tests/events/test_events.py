@@ -25,7 +25,6 @@ from tests.simulation.stack.helpers.membership import replace_node
 from tests.simulation.stack.helpers.upgrades import from_older_releases, replace
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
-from tests.simulation.stack.simulator.disk import PLENTY
 from tests.simulation.stack.simulator.host import Host
 
 pytestmark = pytest.mark.simulation
@@ -155,7 +154,7 @@ def test_a_problem_has_one_start_and_one_end_despite_restarts() -> None:
             await each.stop()
             each.start()
             events += await reader.news(8.0)
-        host.disk.free_bytes = PLENTY
+        host.free_disk()
         events += await reader.news(10.0)
         assert nodes_of(events, "problem_started") == nodes_of(events, "problem_ended") == [host.name]
         assert "is full" in of_kind(events, "problem_started")[0].message

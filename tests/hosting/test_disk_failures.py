@@ -16,7 +16,6 @@ from ostraka_server.shard.checkpoint import compaction
 from tests.simulation.stack.helpers.placement import move, outsiders, settled, sharded
 from tests.simulation.stack.scenarios.scale_out import THREE
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.simulator.disk import PLENTY
 
 pytestmark = pytest.mark.simulation
 
@@ -115,7 +114,8 @@ def test_one_full_disk_does_not_stop_writes_but_a_majority_does():
         await fill(cluster, second)
         with pytest.raises(Overloaded, match=f"the disk is full on {', '.join(sorted((first.name, second.name)))}"):
             await client.put("key", "two disks are full")
-        second.disk.free_bytes = first.disk.free_bytes = PLENTY
+        first.free_disk()
+        second.free_disk()
         await client.put("key", "there is space again")
         assert (await verdict(cluster)).health is Health.HEALTHY
 

@@ -144,7 +144,7 @@ def test_a_disk_that_other_files_have_filled_keeps_the_history_of_a_backup():
         async with held_cut(client) as hold:
             await overwrite(cluster, client, "key", 300 * KiB)
             for host in cluster.nodes:
-                host.disk.free_bytes = host.up.replicas.reserve.needed_bytes - 600 * KiB
+                host.leave_disk_space(spare_bytes=-600 * KiB)
             await cluster.sleep(2 * RECENT_S)
             assert (await client.get("key", revision=hold.cut)).value == b"held"
 
@@ -178,7 +178,7 @@ def test_deleting_keys_ends_a_full_disk_without_a_compaction():
             await client.put(f"key {number}", VALUE)
         await cluster.sleep(2)
         for host in cluster.nodes:
-            host.disk.free_bytes = host.up.replicas.reserve.needed_bytes - 1
+            host.fill_disk()
         await cluster.sleep(SHORTEN_LOG_AFTER_S + 5)
         for host in cluster.nodes:
             LimitedDisk(cluster, host, spare_bytes=-500 * KiB)

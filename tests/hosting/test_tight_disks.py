@@ -21,7 +21,7 @@ def test_a_node_without_space_for_the_copy_of_a_split_leads_no_shard_until_it_ha
         await cluster.sleep(5)
         tight = cluster.followers[0]
         replicas, plenty = tight.up.replicas, tight.disk.free_bytes
-        tight.disk.free_bytes = replicas.reserve.needed_bytes + 200 * KiB
+        tight.leave_disk_space(spare_bytes=200 * KiB)
         await cluster.sleep(1)
         with patch.object(SplitPreparation, "voters_without_room", return_value=[]):  # The disk fills after the check.
             await client.split("k1")

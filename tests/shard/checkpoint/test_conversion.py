@@ -121,7 +121,7 @@ def test_a_conversion_runs_under_load_with_a_split_and_a_node_replacement(monkey
 def test_a_full_disk_postpones_a_conversion_and_replicas_with_different_layouts_agree() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, full = cluster.client(), cluster.followers[0]
-        full.disk.free_bytes = full.up.replicas.reserve.needed_bytes - 1
+        full.fill_disk()
         await cluster.sleep(2.0)
         await client.finish_upgrade()
         await cluster.until(lambda: all(is_converted(host) for host in cluster.nodes if host is not full), 10.0)

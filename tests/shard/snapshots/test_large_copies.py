@@ -18,7 +18,6 @@ from ostraka_server.shard import budgets
 from ostraka_server.shard.applier import Applier
 from tests.simulation.network import Conditions
 from tests.simulation.stack.simulator.cluster import KiB, run
-from tests.simulation.stack.simulator.disk import PLENTY
 from tests.simulation.stack.simulator.sites import MBIT, Distance
 
 pytestmark = pytest.mark.simulation
@@ -234,17 +233,13 @@ def test_a_split_without_a_key_is_repeated_during_the_search_but_not_after_an_un
     run(scenario)
 
 
-def leave_free(node, size):
-    node.disk.free_bytes = node.up.replicas.reserve.needed_bytes + size
-
-
 @pytest.mark.deep
 def test_a_split_is_rejected_if_a_follower_has_no_room():
     async def scenario(cluster):
         client, tight = cluster.client(), cluster.followers[0]
         await client.put_many({f"z/{number}": bytes(10_000) for number in range(20)})
         await cluster.sleep(2.0)
-        leave_free(tight, 50_000)
+        tight.leave_disk_space(spare_bytes=50_000)
         await cluster.sleep(2.0)
         with pytest.raises(OstrakaError, match=f"disk of {tight.config.node} does not have enough space"):
             await client.split("m")
@@ -275,7 +270,7 @@ def test_a_follower_that_cannot_copy_a_new_shard_continues_and_recovers_when_it_
         assert (await cluster.client_through(tight).get("z/0")).value == bytes(10_000)
         assert any("no room for a copy" in each.message for each in tight.up.node.status.monitor.current())
 
-        tight.disk.free_bytes = PLENTY
+        tight.free_disk()
         await cluster.until(lambda: tight.up.replicas.groups[2].has_own_store, 10.0)
         await cluster.sleep(1.0)
         assert not tight.up.node.status.monitor.current()

@@ -228,7 +228,7 @@ def older_leader(cluster):
 
 
 def leader_without_room(cluster):
-    cluster.must_lead.disk.free_bytes = cluster.must_lead.up.replicas.reserve.needed_bytes + LOG.retain_bytes - 1
+    cluster.must_lead.leave_disk_space(spare_bytes=LOG.retain_bytes - 1)
 
 
 OBSTACLES = {

@@ -40,7 +40,7 @@ from tests.simulation.stack.checkers.deadlines import ends_the_run, hold_to_dead
 from tests.simulation.stack.checkers.observer import Watch
 from tests.simulation.stack.simulator import older_release
 from tests.simulation.stack.simulator.crash_trigger import CrashTrigger
-from tests.simulation.stack.simulator.disk import Disk
+from tests.simulation.stack.simulator.disk import PLENTY, Disk
 from tests.simulation.stack.simulator.loop import Loop
 from tests.simulation.stack.simulator.network import Wires
 from tests.simulation.stack.simulator.process import Process
@@ -161,6 +161,18 @@ class Host:
         """Delete the contents of a group's store. The host must be down."""
         self.watch.store_struck(self.label, group)
         self.disk.lose_store(group)
+
+    def fill_disk(self) -> None:
+        """Report slightly less free space than the node's reserve, so that its next check rejects new data."""
+        self.leave_disk_space(spare_bytes=-1)
+
+    def leave_disk_space(self, *, spare_bytes: int) -> None:
+        """Report this much free space above the node's current reserve. Unlike `Disk.fill`, it makes no write fail."""
+        self.disk.free_bytes = self.up.replicas.reserve.needed_bytes + spare_bytes
+
+    def free_disk(self) -> None:
+        """Report as much free space as a new host has."""
+        self.disk.free_bytes = PLENTY
 
     def slow_down(self, busy_s: float) -> None:
         """Set the mean CPU time that an event costs the host's processes."""
