@@ -187,7 +187,7 @@ def test_the_state_of_a_node_overrides_the_preference(obstacle):
         elif obstacle == "is full":
             first.fill_disk()
         else:
-            first.up.serving.control.balancer._election_timeout_s = -1.0  # Every check counts as late.
+            first.seem_too_slow_to_lead()
         await led_by(cluster, second, 6.0)
         await cluster.sleep(2.0)  # The system group may follow.
         await assert_no_election(cluster, 3.0)

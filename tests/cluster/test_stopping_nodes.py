@@ -51,7 +51,7 @@ async def fill_disk(cluster, client, leader, stopping):
 async def slow_down(cluster, client, leader, stopping):
     for host in cluster.nodes:
         if host is not stopping:
-            host.up.serving.control.balancer._election_timeout_s = -1.0  # Every check counts as late.
+            host.seem_too_slow_to_lead()
 
 
 async def transfer_manually(cluster, client, leader, stopping):

@@ -228,7 +228,7 @@ def test_a_leader_whose_digest_is_outvoted_hands_over_and_is_repaired():
     async def scenario(cluster: Cluster) -> None:
         diverged = cluster.must_lead
         cluster.watch.expects_divergence, cluster.watch._check_state = True, lambda group, machine: None
-        diverged.up.group.machine._digest = b"!" * 16
+        diverged.corrupt_digest()
         await until_repaired(cluster, diverged)
         await cluster.until_caught_up()
         assert cluster.must_lead is not diverged

@@ -39,7 +39,7 @@ def diverge(cluster: Cluster, node: Host, digest: bytes = b"!" * 16) -> None:
     """Give a replica the digest that it would have after executing an entry differently."""
     cluster.watch._check_state = lambda group, machine: None  # The simulator's own checker would end the run.
     cluster.watch.expects_divergence = True
-    node.up.group.machine._digest = digest
+    node.corrupt_digest(digest)
 
 
 def reported(node: Host, group: int = 1) -> dict[str, bool]:

@@ -197,7 +197,7 @@ def test_the_state_digest_of_a_copy_outvotes_no_replica(monkeypatch):
         corrupt(cluster, diverged)
         watch = cluster.watch  # It must record the applied slots, but not compare their digests.
         watch._check_state = lambda group, machine: watch.groups[group.id].states.setdefault(machine.applied_slot, b"")
-        diverged.up.group.machine._digest = b"!" * 16
+        diverged.corrupt_digest()
         await cluster.client().put("other", "value")
         await cluster.until(lambda: new in cluster.voters(1), 10.0)
         await cluster.sleep(4.0)

@@ -87,8 +87,7 @@ def test_a_leader_that_is_only_occasionally_late_keeps_its_leadership():
 def test_nodes_that_are_all_slow_keep_their_leaderships(caplog):
     async def scenario(cluster: Cluster) -> None:
         for node in cluster.nodes:
-            balancer = node.up.serving.control.balancer
-            balancer._election_timeout_s = -1.0  # Every check counts as late.
+            node.seem_too_slow_to_lead()
         ballot = cluster.must_lead.up.group.replica.ballot
         await cluster.sleep(30.0)
         assert cluster.must_lead.up.group.replica.ballot == ballot

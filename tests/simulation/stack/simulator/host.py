@@ -174,6 +174,14 @@ class Host:
         """Report as much free space as a new host has."""
         self.disk.free_bytes = PLENTY
 
+    def corrupt_digest(self, digest: bytes = b"!" * 16) -> None:
+        """Give the first shard's replica the digest that it would have after executing an entry differently."""
+        self.up.group.machine._digest = digest
+
+    def seem_too_slow_to_lead(self) -> None:
+        """Make every check of the node's leader balancer count as late, without slowing the node down."""
+        self.up.serving.control.balancer._election_timeout_s = -1.0
+
     def slow_down(self, busy_s: float) -> None:
         """Set the mean CPU time that an event costs the host's processes."""
         self.busy_s = busy_s
