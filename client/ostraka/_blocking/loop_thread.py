@@ -13,7 +13,7 @@ A *short* call is one that can start on its caller's thread, over a connection t
 4. Calls raise ClientClosed after `close`.
 5. A short call starts on its own thread if no other short call is in flight (`_calls/direct.py`). An interrupted call
    counts as in flight until the loop has cancelled it, so that a later write cannot overtake it.
-6. A forked process starts its own loop thread with its first call.
+6. A fork pauses the loop between two callbacks (`fork_pause.py`). The child starts its own loop with its first call.
 7. Under gevent, the callers are greenlets (`waiting.py`), and all calls run on the loop. A greenlet could not return a
    borrowed connection while another one computes.
 8. This module has no lock for which a thread could wait, because a finalizer or a signal handler can make a call
@@ -32,6 +32,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import logging
+import os
 import selectors
 import sys
 import threading
@@ -44,6 +45,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from ostraka._blocking import garbage, logs
 from ostraka._blocking.call import BlockingCall
+from ostraka._blocking.fork_pause import ForkPause
 from ostraka._blocking.waiting import current_caller, thread_id, uses_gevent
 from ostraka._calls.direct import DirectCall
 from ostraka._client.base import BaseClient
@@ -750,8 +752,26 @@ class _AfterExitHandlers:
 class _SharedState:
     """Represents this module's variables when the process is forked."""
 
+    def __init__(self) -> None:
+        self._pauses: dict[int, ForkPause] = {}
+        """For each thread that is forking, its pause of the loop threads."""
+
+    def before_fork(self) -> None:
+        """Pause the loop threads, except the one that is forking."""
+        process.check_fork()  # After a fork in C code, `_alive` still has the threads of the parent.
+        pause = ForkPause()
+        self._pauses[thread_id()] = pause
+        pause.begin(thread._loop for thread in _alive.copy() if not thread.current)
+
+    def after_fork_in_parent(self) -> None:
+        """Let the loop threads continue."""
+        pause = self._pauses.pop(thread_id(), None)
+        if pause is not None:
+            pause.end()
+
     def _restart_in_child(self) -> None:
         global _alive, _shared
+        self._pauses = {}
         process.retain(_alive, _shared)
         _alive = set()
         _shared = {}
@@ -759,4 +779,6 @@ class _SharedState:
 
 _shared_state: Final = _SharedState()
 process.restart_after_fork(_shared_state)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_shared_state.before_fork, after_in_parent=_shared_state.after_fork_in_parent)
 atexit.register(_AfterExitHandlers())

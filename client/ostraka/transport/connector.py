@@ -268,8 +268,13 @@ async def _look_up(address: str) -> list[_Target] | Exception:
         if not result.done():  # The caller may have been cancelled.
             result.set_result(found)
 
+    allow_forks = process.delay_forks()  # The C library holds locks during a lookup.
+
     def look_up() -> None:
-        found = _targets_of(address, flags=0)
+        try:
+            found = _targets_of(address, flags=0)
+        finally:
+            allow_forks()
         with suppress(RuntimeError):  # The loop has been closed.
             loop.call_soon_threadsafe(deliver, found)
 

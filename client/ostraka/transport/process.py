@@ -48,6 +48,8 @@ _pid = os.getpid()
 _restarting_pid = _pid
 """The id of the process in which the last restart has begun."""
 _restart_locks: Final[dict[int, _thread.RLock]] = {}
+fork_delays: Final[set[_thread.LockType]] = set()
+"""For each piece of work for which a fork should wait, a lock that is held until the work has ended."""
 
 
 def restart_after_fork(owner: Restartable) -> None:
@@ -58,6 +60,28 @@ def restart_after_fork(owner: Restartable) -> None:
 def keep_from_children(sock: socket.socket) -> None:
     """Make a socket inaccessible in every process that is forked while it is open."""
     _sockets.add(sock)
+
+
+def delay_forks() -> Callable[[], None]:
+    """Make forks wait for a limited time, because a thread is about to take a lock that a child would need.
+
+    Return the function that ends the delay.
+    """
+    lock = held_lock()
+    fork_delays.add(lock)
+
+    def end() -> None:
+        fork_delays.discard(lock)
+        lock.release()
+
+    return end
+
+
+def held_lock() -> _thread.LockType:
+    """Return a new, acquired lock of the operating system. Unlike one of gevent's, it works between any threads."""
+    lock: _thread.LockType = original(_thread, "allocate_lock")()
+    lock.acquire()
+    return lock
 
 
 def retain(*state: object) -> None:
@@ -123,7 +147,7 @@ def start_thread(function: Callable[[], object], name: str | None = None) -> Cal
 def _start_raw_thread(start: Callable[..., object], function: Callable[[], object]) -> Callable[[], object]:
     """Run a function with `start`, the original `start_new_thread`. Return a function that waits for its end."""
     # The thread holds this lock until it ends, which lets another thread wait for it without `threading`.
-    running = original(_thread, "allocate_lock")()
+    running = held_lock()
 
     def run() -> None:
         try:
@@ -135,7 +159,6 @@ def _start_raw_thread(start: Callable[..., object], function: Callable[[], objec
         with running:
             pass
 
-    running.acquire()
     start(run, ())
     return join
 
@@ -188,6 +211,7 @@ def _restart() -> None:
             for descriptor in descriptors:
                 os.dup2(nothing.fileno(), descriptor, inheritable=False)
     _sockets.clear()
+    fork_delays.clear()
     for owner in list(_restartable):
         owner._restart_in_child()
 
