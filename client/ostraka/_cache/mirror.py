@@ -248,6 +248,22 @@ class Mirror:
         return not self.is_settled and self.service is Service.ACTIVE
 
     async def _settle(self) -> None:
+        # If this load has already outlasted the wait of another cache, the waits of one reader must not add up.
+        is_overdue = not self._has_response and self._life.began_at <= self.watching.silent_since
+        if is_overdue:
+            await self._fall_back()
+        if not is_overdue or self.cursor is None:
+            await self._wait_for_load()
+
+        if self._fallback is not None:
+            await self._fall_back()
+            await self._fallback.flush(SAVE_WAIT_S)
+
+        # A start in the foreground that has failed can be repeated.
+        self.is_settled = self.has_started
+        self._settling = None
+
+    async def _wait_for_load(self) -> None:
         began = self.watching.clock.now()
 
         def has_load_ended() -> bool:
@@ -257,14 +273,8 @@ class Mirror:
         has_ended = await self._life.wait_until(has_load_ended, began + FIRST_WAIT_S)
         if not has_ended and self._has_response:
             await self._life.wait_until(has_load_ended, began + self.spec.timeout)
-
-        if self._fallback is not None:
-            await self._fall_back()
-            await self._fallback.flush(SAVE_WAIT_S)
-
-        # A start in the foreground that has failed can be repeated.
-        self.is_settled = self.has_started
-        self._settling = None
+        elif not has_ended:
+            self.watching.silent_since = began
 
     @property
     def has_started(self) -> bool:

@@ -75,6 +75,8 @@ class Watching:
         """Returns a value that changes when the client's token or certificate does."""
         self.is_redirected = False
         """Whether the test kit has pointed the core at a test cluster."""
+        self.silent_since = -inf
+        """The time at which the latest first wait of a cache began that has ended without any response."""
         self.background = Background()
         """The tasks that send requests. They end when the client is closed."""
         self.callbacks = Background()
@@ -156,6 +158,8 @@ class LifeCycle:
         """A weak reference to the function that continues the object in a forked process, if it does continue."""
         self.has_started = False
         """Whether an attempt has ever set the object up."""
+        self.began_at = inf
+        """The time at which the attempts have begun."""
         self.has_ended = False
         self.error: Exception | None = None
         """The error that has ended the object, if any."""
@@ -193,6 +197,7 @@ class LifeCycle:
         if self._task is None and not self.has_ended:
             self._watching.caller.bind_loop()
             self._watching.running[self] = None
+            self.began_at = self._watching.clock.now()
             self._task = self._watching.background.start(self._run())
             self._task.add_done_callback(self._on_task_done)
 

@@ -79,6 +79,37 @@ def test_a_cache_that_starts_during_an_outage_serves_the_file_until_it_has_loade
     assert shop.logged(r"serves the fallback file .*settings.cache, which was written \d+ s ago") == 1
 
 
+def test_the_waits_of_several_caches_for_a_silent_cluster_do_not_add_up(tmp_path, caplog):
+    with ThreadsStage() as stage:
+        shop = Shop(stage, tmp_path / "settings.cache", caplog)
+        shop.leave_a_copy(size="50")
+        stage.do(stage.cluster.disconnect)
+        caches = [shop.start(timeout=60) for _ in range(4)]
+        began = stage.now()
+        assert [cache["size"] for cache in caches] == [50] * 4
+        assert stage.now() - began == pytest.approx(FIRST_WAIT_S)
+
+        # A later cache has not had its chance yet, so it waits for the cluster, whose value wins.
+        stage.recover()
+        shop.put(size="60")
+        assert shop.start()["size"] == 60
+
+
+@needs_fork
+def test_a_forked_process_waits_only_once_for_its_inherited_caches(tmp_path, caplog):
+    def check() -> None:
+        began = stage.now()
+        assert [cache["size"] for cache in caches] == [50] * 4
+        assert stage.now() - began == pytest.approx(FIRST_WAIT_S)
+
+    with ThreadsStage() as stage:
+        shop = Shop(stage, tmp_path / "settings.cache", caplog)
+        shop.put(size="50")
+        caches = [shop.start(start_in_background=False, fallback_file=None, timeout=60) for _ in range(4)]
+        stage.do(stage.cluster.disconnect)
+        in_child(stage, check)
+
+
 def test_a_plain_cache_restores_binary_keys_with_their_revisions_and_its_position(stage, shop):
     stage.call(stage.client.put, b"\xff\n", b"\0\xfe\n")
     first = stage.call(stage.client.cache, prefix="", fallback_file=str(shop.path))
