@@ -29,6 +29,7 @@ from ostraka._client.transactional import decorate
 from ostraka._client.watches import WatchMethods
 from ostraka._codec import Duration, Fence, seconds_of
 from ostraka._leases.lease import Lease
+from ostraka._routing.ambient import follows_redirection
 from ostraka._routing.endpoints import (
     DEFAULT_HOST,
     DEFAULT_PORT,
@@ -189,6 +190,7 @@ class Client(
             reads=reads,
             clock=BootClock() if _clock is None else _clock,
             rng=_random,
+            is_redirected=follows_redirection(seeds),
         )
         super().__init__(Core(options))
         has_default_endpoint = endpoints is None and host is None and port is None

@@ -127,10 +127,14 @@ def test_the_clients_of_an_application_use_the_test_cluster(run):
 
 
 SETTINGS = """
-import ostraka
+import os, ostraka
 
 def start():
     return ostraka.Client.from_env(timeout=60).cache(prefix="flags/", fallback_file="settings.cache")
+
+def start_by_hand():
+    client = ostraka.Client(os.environ["OSTRAKA_ENDPOINTS"], timeout=60)
+    return client.cache(prefix="flags/", fallback_file="settings.cache")
 
 flags = start()
 """
@@ -145,13 +149,17 @@ SAVED = pathlib.Path("settings.cache").read_bytes()
 def ostraka_options():
     return {"nodes": 1}
 
-@pytest.mark.parametrize("cache", [lambda: settings.flags, settings.start], ids=["imported", "created"])
+@pytest.mark.parametrize("cache", [lambda: settings.flags, settings.start, settings.start_by_hand])
 def test_the_file_is_neither_read_nor_written(cache, ostraka_client):
     with cache() as flags:
         assert (dict(flags), flags.current) == ({}, True)
         ostraka_client.put("flags/test", "on")
         flags.sync()
     assert pathlib.Path("settings.cache").read_bytes() == SAVED
+
+def test_a_client_of_the_kit_uses_a_file(ostraka_client, tmp_path):
+    ostraka_client.cache(prefix="flags/", fallback_file=tmp_path / "own.cache").close()
+    assert (tmp_path / "own.cache").exists()
 """
 
 
@@ -160,4 +168,4 @@ def test_a_redirected_client_ignores_the_fallback_file(run):
         real.client(timeout=60).put("flags/real", "on")
         conftest = f"import os\ndel os.environ['OSTRAKA_CA']\nos.environ['OSTRAKA_ENDPOINTS'] = {real.endpoints!r}"
         output = run(conftest=conftest, settings=SETTINGS, test_settings=TESTS_OF_SETTINGS)
-        assert "\n2 passed in" in output, output
+        assert "\n4 passed in" in output, output

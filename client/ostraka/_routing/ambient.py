@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import inspect
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from itertools import takewhile
 from types import FrameType
 from typing import Any, Final
 
@@ -29,16 +30,31 @@ _observers: Final[list[Callable[[Any], None]]] = []
 """For each redirection that is in progress, the function that redirects a new client. The innermost one is last."""
 displaced: Final[list[set[str]]] = []
 """For each redirection that is in progress, the default addresses and those that OSTRAKA_ENDPOINTS had before."""
+_test_addresses: Final[list[set[str]]] = []
+"""For each redirection that is in progress, the addresses that it has put into OSTRAKA_ENDPOINTS."""
 
 
 @contextmanager
-def displacing(addresses: set[str]) -> Iterator[None]:
-    """During a block, treat a client that the application creates for one of these addresses as ambient."""
+def displacing(addresses: set[str], replacements: set[str]) -> Iterator[None]:
+    """During a block, treat a client that the application creates for one of the `addresses` as ambient."""
     displaced.append(addresses)
+    _test_addresses.append(replacements)
     try:
         yield
     finally:
         displaced.pop()
+        _test_addresses.pop()
+
+
+def follows_redirection(seeds: Collection[str]) -> bool:
+    """Return whether the caller is creating a client for the cluster of a redirection, and is not the test kit.
+
+    The kit's own clients are left out, so that a test can check a fallback file with them.
+    """
+    if all(addresses.isdisjoint(seeds) for addresses in _test_addresses):
+        return False
+    modules = (str(frame.f_globals.get("__name__")) for frame in _stack())
+    return not any(module.startswith("ostraka.testing.") for module in takewhile(_is_in_sdk, modules))
 
 
 @contextmanager
@@ -73,8 +89,7 @@ def calling_module() -> str:
     """Return the name, without its package, of the nearest calling module that is not part of the SDK."""
     for frame in _stack():
         module = str(frame.f_globals.get("__name__"))
-        is_in_sdk = module == "ostraka" or module.startswith("ostraka.")
-        if not is_in_sdk:
+        if not _is_in_sdk(module):
             return _without_package(module)
     return ""
 
@@ -91,6 +106,10 @@ def _stack() -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
+
+
+def _is_in_sdk(module: str) -> bool:
+    return module == "ostraka" or module.startswith("ostraka.")
 
 
 def _without_package(module: str) -> str:

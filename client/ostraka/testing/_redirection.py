@@ -52,7 +52,7 @@ def redirected(
         # The addresses that the application would otherwise use must be recorded before the environment changes.
         usual_endpoints = {*LOCAL_ENDPOINTS, *environment_endpoints()}
         test_endpoints = {*endpoints, *exempt()}
-        undo.enter_context(ambient.displacing(usual_endpoints - test_endpoints))
+        undo.enter_context(ambient.displacing(usual_endpoints - test_endpoints, replacements=set(endpoints)))
         _redirect_environment(endpoints, undo)
         clients = _RedirectedClients(endpoints, undo, for_session=for_session)
 
