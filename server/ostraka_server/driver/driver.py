@@ -292,7 +292,7 @@ class Driver:
 
         must_sync = self._persist(steps)
         if must_sync:
-            await self._sync(steps)
+            await self._sync(groups, steps)
             # The event loop has run during the sync, and may have removed groups.
             groups = [group for group in groups if not group.is_closed]
             steps = [(group, ready) for group, ready in steps if not group.is_closed]
@@ -340,7 +340,7 @@ class Driver:
             self._syncing_bytes = payload_bytes
         return must_sync
 
-    async def _sync(self, steps: Steps) -> None:
+    async def _sync(self, groups: Sequence[Group], steps: Steps) -> None:
         """Sync the log. Meanwhile, leaders apply the entries that earlier syncs have made durable.
 
         Followers apply only after they have sent their votes, because the leader and its clients wait for those.
@@ -353,7 +353,7 @@ class Driver:
             for group, ready in led:
                 if not group.is_closed:
                     group.apply_durable(ready)
-            await self._wait_for_disk(syncing, steps)
+            await self._wait_for_disk(syncing, groups, steps)
         finally:
             # Even after an error, the log must not be used or closed while its thread is still writing.
             sync_s = await syncing
@@ -440,8 +440,8 @@ class Driver:
         working.add_done_callback(lambda _: self._schedule.interrupt())
         return working
 
-    async def _wait_for_disk(self, working: asyncio.Future[T], syncing: Steps = ()) -> None:
-        """Keep the groups going until `working` is done. `syncing` has the output that it makes durable."""
+    async def _wait_for_disk(self, working: asyncio.Future[T], groups: Sequence[Group] = (), steps: Steps = ()) -> None:
+        """Keep all groups going until `working` is done. If it is a sync, `groups` and `steps` are its iteration's."""
         began = self.disk_busy_since = self._clock.now()
         if not self._has_late_timer:  # A running timer is reused, so most syncs set none.
             self._set_late_timer()
@@ -449,7 +449,7 @@ class Driver:
         schedule = self._schedule
         while not working.done():
             if self._late_wait_began == began:
-                await self._wait_for_late_disk(working, syncing)
+                await self._wait_for_late_disk(working, groups, steps)
                 break
             if schedule.has_work:
                 self._step_consensus(self._clock.now())
@@ -486,12 +486,14 @@ class Driver:
 
     # Running ahead of a late disk
 
-    async def _wait_for_late_disk(self, working: asyncio.Future[T], syncing: Steps) -> None:
+    async def _wait_for_late_disk(self, working: asyncio.Future[T], groups: Sequence[Group], steps: Steps) -> None:
         """Let the groups run ahead of the log until `working` is done, or until the node must fall silent."""
         schedule = self._schedule
-        for group, ready in syncing:
+        for group, ready in steps:
             if not group.is_closed:
                 group.finish_ahead(ready)
+        for group in groups:  # The iteration has yet to read their deadlines, even if they had no output.
+            if not group.is_closed:
                 schedule.wake(group)
 
         # A leader that cannot write for this long should be replaced, so its heartbeats stop then.

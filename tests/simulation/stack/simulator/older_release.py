@@ -74,7 +74,7 @@ def wait_for_own_syncs(driver: Driver) -> None:
     older: Any = driver
     schedule = driver._schedule
 
-    async def wait(working: asyncio.Future[Any], syncing: object) -> None:
+    async def wait(working: asyncio.Future[Any], *iteration: object) -> None:
         silent_from = driver.disk_busy_since + SLOW_DISK_S
         while not working.done():
             now = driver._clock.now()
