@@ -15,6 +15,7 @@ from ostraka.errors import (
     Overloaded,
     PermissionDenied,
     Unauthenticated,
+    _shown_as_base,
 )
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, ShardPlacement, StatusResponse
 
@@ -27,6 +28,7 @@ class NodeStatus(NamedTuple):
     response: StatusResponse | OstrakaError
 
 
+@_shown_as_base
 class NoLink(ConnectionLost):
     """The outcome of a node that responds on its client port, but that the node of a status page has no link to."""
 

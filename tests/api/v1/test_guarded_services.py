@@ -197,7 +197,7 @@ async def test_a_node_without_a_policy_reports_no_keys_in_its_status(clock: Virt
         return StatusResponse(**full)
 
     reports = SimpleNamespace(report_in_steps=report_in_steps)
-    rpc: Any = SimpleNamespace(request=StatusRequest(), node=SimpleNamespace(status=reports))
+    rpc: Any = SimpleNamespace(request=StatusRequest(), node=SimpleNamespace(status=reports, gateway=node.gateway))
     node.source.policy = Policy()
     with acting_as(node.caller(None)):
         assert await status(rpc) == StatusResponse(**full)
