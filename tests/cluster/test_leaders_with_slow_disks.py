@@ -194,6 +194,23 @@ def test_no_shard_is_moved_to_a_preferred_zone_while_the_transfer_would_pause_it
 
 
 @pytest.mark.deep
+def test_slow_syncs_of_a_starved_process_move_its_leaders_without_blaming_its_disk(caplog, monkeypatch):
+    monkeypatch.setattr("ostraka_server.status.stalls.STARVED_S", 0.0)
+
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        starved = cluster.must_lead
+        starved.disk.sync_s = 0.3
+        await write(cluster, client, 15.0)
+        assert cluster.leader not in (None, starved)
+        assert "enough CPU" in await avoided(client)
+        starved.disk.restore_speed()
+
+    run(scenario)
+    assert "enough CPU" in caplog.text and "check its disk" not in caplog.text
+
+
+@pytest.mark.deep
 def test_no_back_off_keeps_the_leader_on_a_slow_disk_when_the_disks_take_turns():
     async def scenario(cluster):
         client = await sharded(cluster)

@@ -35,6 +35,11 @@ HAND_OVER_S = SLOW_DISK_S - 0.3
 SIZE_DISCOUNT_MAX = 8
 """A sync for which clients wait is scaled down by at most this factor. A slow disk makes its own syncs large."""
 
+_WARNINGS = {
+    Slowness.CPU: "this node is too slow to lead and is giving up leadership: check whether it has enough CPU",
+    Slowness.DISK: "this node is too slow to lead and is giving up leadership: check its disk",
+}
+
 log = logging.getLogger("ostraka.node")
 
 
@@ -79,7 +84,7 @@ class SlowNode:
         self._late_checks_to_yield = LATE_CHECKS
         disk = self._replicas.disk.speed
         if disk.is_slow:
-            self._stay_slow(Slowness.DISK)
+            self._stay_slow(self._replicas.disk.cause_of_slow_syncs)
             has_yielded = self._yield_for_disk(self._replicas.groups.values(), disk.mean_s)
             if has_yielded:
                 return True
@@ -107,8 +112,7 @@ class SlowNode:
         yielded = self._yield_leaderships(self._replicas.groups.values(), disk.mean_s if disk.is_slow else None)
         if yielded:
             self._late_checks_to_yield = 2 * self._late_checks
-            what = "this node is too slow to lead and is giving up leadership: check whether it has enough CPU"
-            log.warning(what, extra=fields(behind_ms=round(1000 * late_s), groups=yielded))
+            log.warning(_WARNINGS[Slowness.CPU], extra=fields(behind_ms=round(1000 * late_s), groups=yielded))
 
     def _handle_long_sync(self) -> None:
         """Yield the leaderships whose writes wait for the sync in progress, or all of them if none can continue."""
@@ -121,7 +125,7 @@ class SlowNode:
             blocked = led
         sync_s = max(scaled_s(waited_s, size), waited_s / SIZE_DISCOUNT_MAX)
         if sync_s > FLOOR_S and self._yield_for_disk(blocked, sync_s):
-            self._stay_slow(Slowness.DISK)
+            self._stay_slow(self._replicas.disk.cause_of_slow_syncs)
             self._board.on_news()
 
     def _find_blocked(self, led: Iterable[Group]) -> list[Group]:
@@ -147,7 +151,7 @@ class SlowNode:
     def _yield_for_disk(self, groups: Iterable[Group], sync_s: float) -> bool:
         """Yield those of the leaderships that can do without this node's disk, and return whether there are any."""
         yielded = self._yield_leaderships(groups, sync_s)
-        what = "this node is too slow to lead and is giving up leadership: check its disk"
+        what = _WARNINGS[self._replicas.disk.cause_of_slow_syncs]
         if yielded and self._log_limiter.is_due(what):
             log.warning(what, extra=fields(sync_ms=round(1000 * sync_s), groups=yielded))
         return yielded > 0

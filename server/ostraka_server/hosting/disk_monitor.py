@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from ostraka.clock import Clock
 from ostraka_server.calls import errors
@@ -16,7 +16,7 @@ from ostraka_server.hosting.delete_space import delete_bytes
 from ostraka_server.hosting.disk_speed import DiskSpeed
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.space_recovery import SpaceRecovery
-from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.notices import NoticeBoard, Slowness
 from ostraka_server.membership.roster import Roster
 from ostraka_server.runner import TimedRunner
 from ostraka_server.shard.group import Group
@@ -61,6 +61,8 @@ class DiskMonitor:
         """
         self.recovery = SpaceRecovery(config, hosted, reserve, log, clock, roster=roster, board=board)
         self.speed = DiskSpeed()
+        self.lacks_cpu: Callable[[], bool] = lambda: False
+        """Returns whether the process has often been unable to run, which makes its syncs seem slow."""
         self._full_nodes: set[str] = set()
         """The other running nodes that have no space beyond their reserve."""
         self._nodes_with_space: set[str] = set()
@@ -76,6 +78,11 @@ class DiskMonitor:
         if self.log_hangs:
             return True
         return self.store_hangs and any(_waits_for_store(hosted.group) for hosted in self._hosted.values())
+
+    @property
+    def cause_of_slow_syncs(self) -> Slowness:
+        """The part that the operator should check if syncs are slow."""
+        return Slowness.CPU if self.lacks_cpu() else Slowness.DISK
 
     def shortage(self, group: Group) -> Shortage | None:
         """Return the lack of disk space that restricts the writes to a group that this node leads, or None."""

@@ -218,7 +218,7 @@ class Replicas:
         """Return the current state of all replicas on this node, to be sent to the other nodes."""
         revisions = {shard.group: shard.revision for shard in self.local.table.layout.shards}
         waits_for = self._mover.waits_for
-        slowness = Slowness.DISK if self.disk.speed.is_slow else self._board.slowness
+        slowness = self.disk.cause_of_slow_syncs if self.disk.speed.is_slow else self._board.slowness
         notices = Notices(
             replicas=[
                 notice_of(hosted, revisions.get(number, 0), waits_for.get(number, ""), self._learners(hosted.group))

@@ -377,6 +377,7 @@ class Node:
             DiskTrend(name, replicas.reserve, self.surroundings.clock),
             TokenExpiry(self.access, self.clocks),
         )
+        replicas.disk.lacks_cpu = self._stalls.is_starved
         monitor.watch_limit("streams_max", "streams", lambda: self.services.exchange.streams_rejected)
         monitor.watch_limit("watches_max", "watches", lambda: self.gateway.watches_rejected)
         return monitor

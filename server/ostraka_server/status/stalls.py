@@ -91,6 +91,10 @@ class Stalls:
                 if stall_s >= STALL_S_MIN:
                     self._stalls.append(_Stall(now, stall_s, interval_s))
 
+    def is_starved(self) -> bool:
+        """Return whether the recent stalls are long enough to explain a disk that seems slow."""
+        return self._stalled_s(STARVED_WINDOW_S) >= STARVED_S
+
     def attribute(self, of_disk: Iterable[Finding], long_sync_s: float) -> Iterator[Finding]:
         """Yield a disk's problems, but name the lack of CPU time instead of slow syncs that stalls can explain."""
         while self._stalls and self._stalls[0].ended_at < self._clock.now() - REMEMBERED_S:
@@ -98,7 +102,7 @@ class Stalls:
 
         for finding in of_disk:
             if finding.kind == Kind.DISK_SLOW:
-                is_explained = self._stalled_s(STARVED_WINDOW_S) >= STARVED_S
+                is_explained = self.is_starved()
             elif finding.kind == Kind.SLOW_SYNC:
                 longest_s = max((stall.seconds + stall.interval_s for stall in self._stalls), default=0.0)
                 is_explained = longest_s >= long_sync_s or self._stalled_s(REMEMBERED_S) >= STARVED_S
