@@ -109,11 +109,12 @@ async def test_writes_that_wait_for_the_followers_are_proposed_when_the_own_sync
 
 @virtual_time
 async def test_a_timer_that_a_step_without_output_has_set_runs_during_the_late_sync(clock):
-    rig = DriverRig(clock, new_group(number=1), new_group(number=2))
+    rig = DriverRig(clock, new_group(number=1, clock=clock), new_group(number=2, clock=clock))
     await rig.lead()
     rig.runner.gate.clear()
     rig.group.proposer.add(RecordedCall(put(), deadline=1e9), delay_s=0.02)
     await rig.hear(2, m.Accept(LEADER, (Entry(1, LEADER, b""),), 0), group=2)
+    assert rig.group.queued_writes == 1
     await clock.sleep(0.021)
     assert rig.group.queued_writes == 0
     await end(rig)
