@@ -224,6 +224,7 @@ class Cluster:
 
         founders = tuple(of)
         self._founders = len(founders)
+        self._older_level = older_level
         self._zones = list(dict.fromkeys(config.zone for config in founders))
         self._timeline = timeline
         self._seed = seed
@@ -424,6 +425,7 @@ class Cluster:
         config = _located(template, hostname or name, others, **settings)
 
         host = self._host(number, config)
+        host.older_level = self._older_level  # A rollback installs the same release as on the founders.
         self._put_in_use(host)
         for listener in self.host_listeners:
             listener(host)
