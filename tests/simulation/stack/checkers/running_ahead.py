@@ -44,7 +44,7 @@ class RunningAhead:
         """The decided slot of each group after its latest step ahead of the log."""
 
         observed: Any = replicas
-        observed.notices = partial(self._noticed, replicas.notices)
+        observed._board.listeners.append(self._noticed)  # A node posts its own notices as soon as it has made them.
         driver = observed.driver
         driver.use_log = partial(self._submitted, driver.use_log)
         driver._read_decided = partial(self._read, driver._read_decided)
@@ -132,12 +132,12 @@ class RunningAhead:
         self._backlog_bytes[group] += sum(len(entry.payload) for entry in (*preview.entries, *preview.learned))
         return preview
 
-    def _noticed(self, create: Callable[[], Notices]) -> Notices:
-        notices = create()
+    def _noticed(self, sender: int, notices: Notices) -> None:
+        if sender != self._replicas._roster.own.id:
+            return
         for notice in notices.replicas:
             group = self._replicas.groups[notice.group]
             if notice.serving and notice.decided_through != group.replica.decided_through:
                 raise self._violation(7, group, f"the leader's notice ends at slot {notice.decided_through}")
             if not notice.serving and notice.applied_slot >= self._first_unsynced(group):
                 raise self._violation(8, group, f"the notice reports a copy through slot {notice.applied_slot}")
-        return notices
