@@ -277,7 +277,7 @@ class Notices(_message.Message):
     sync_us: _builtins.int
     """Releases before 0.7 neither send nor read the remaining hints.
 
-    The mean time of the recent syncs of the node's log, or 0 if it has not measured any yet.
+    The typical time of the recent syncs of the node's log. Without any, it is 1, or 0 in releases 0.7 and 0.8.
     """
     has_slow_disk: _builtins.bool
     """True if the cause of `is_slow` is the node's disk, and not a lack of CPU."""
