@@ -27,16 +27,7 @@ from tests.simulation.recorder import Recorder
 from tests.simulation.stack.checkers import idle
 from tests.simulation.stack.checkers.deadlines import ends_the_run
 from tests.simulation.stack.simulator import loop
-from tests.simulation.stack.simulator.cluster import (
-    LATE_SHARES,
-    LIMITS,
-    LOG,
-    PAXOS,
-    STORE,
-    Cluster,
-    SimulatedClient,
-    configs,
-)
+from tests.simulation.stack.simulator.cluster import LIMITS, LOG, PAXOS, STORE, Cluster, SimulatedClient, configs
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.process import adopt
 from tests.simulation.stack.tiers.plan import Plan
@@ -107,12 +98,8 @@ class Run:
     async def live(self) -> None:
         plan = self._plan
         cluster = self._cluster = Cluster(
-            self.timeline, self.trace, plan.seed, configs(plan.members, STORE, LIMITS, LOG, PAXOS)
+            self.timeline, self.trace, plan.seed, configs(plan.members, STORE, LIMITS, LOG, PAXOS), late_syncs=True
         )
-        # The policy "weighted" is meant to favor faster disks, so equal shares need equal disks.
-        late_share = plan.random("late syncs").choice(LATE_SHARES[1:])
-        for node in cluster.nodes:
-            node.disk.late_share = late_share
         try:
             await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), 20.0)
             await self._run_phases()
