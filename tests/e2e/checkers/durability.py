@@ -119,8 +119,9 @@ def too_early_accepts(trace: NodeTrace) -> tuple[int, list[str]]:
 
 
 def too_early_replies(traces: Mapping[str, NodeTrace], leader: str, writes: Mapping[bytes, bytes]) -> list[str]:
-    """Return the writes that the leader acknowledged before they were durable on itself and on a majority.
+    """Return the writes that the leader acknowledged before they were durable on a majority.
 
+    The majority need not include the leader, which runs ahead of its log if its own sync is late.
     `writes` maps bytes that occur only in the command of one write to bytes that occur only in its response.
     """
     names = _names_by_marker(traces[leader], writes)
@@ -130,9 +131,6 @@ def too_early_replies(traces: Mapping[str, NodeTrace], leader: str, writes: Mapp
         if name is None or reply is None:
             early.append(f"{value!r} was acknowledged, but its {'response' if name else 'record'} is not in the trace")
             continue
-        own = traces[leader].durable.get(name)
-        if own is None or own.order > reply.order:
-            early.append(f"{leader} acknowledged {value!r} before its own sync of {name} had returned")
         holders = [node for node, trace in traces.items() if _held(trace, name, reply.time)]
         if len(holders) <= len(traces) // 2:
             early.append(f"{leader} acknowledged {value!r} when {name} was durable on {holders} only")

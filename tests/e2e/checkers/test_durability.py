@@ -86,9 +86,14 @@ def test_a_reply_after_the_syncs_of_a_majority_passes() -> None:
 
 
 @pytest.mark.parametrize("syscalls", NOT_DURABLE)
-def test_a_reply_before_the_leaders_own_sync_is_detected(syscalls: Sequence[Syscall]) -> None:
-    good = _trace(WRITE, SYNC, ACCEPTED)
-    assert len(_replies(_trace(*syscalls, REPLY), good, good)) == 1
+def test_a_reply_that_counts_the_leaders_unsynced_copy_is_detected(syscalls: Sequence[Syscall]) -> None:
+    assert len(_replies(_trace(*syscalls, REPLY), _trace(WRITE, SYNC, ACCEPTED), _trace())) == 1
+
+
+def test_a_reply_before_the_leaders_own_sync_passes_if_both_followers_have_synced() -> None:
+    follower = _trace(WRITE, SYNC, ACCEPTED)
+    late_write = _syscall("pwrite64", SEGMENT, 10, _batch())
+    assert _replies(_trace(REPLY, late_write), follower, follower) == []
 
 
 @pytest.mark.parametrize("syscalls", NOT_DURABLE)
