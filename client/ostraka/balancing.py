@@ -58,6 +58,7 @@ class Endpoint:
         "_asked_at",
         "_blackout_ends_at",
         "_leader_reads",
+        "_read_utilization",
         "_recent_latencies_s",
         "_reported_at",
         "_sample_weights",
@@ -91,6 +92,8 @@ class Endpoint:
         """The reads of transactions, which bypass the balancer. `_calls.caller` counts them for `_routing.nodes`."""
         self._recent_latencies_s: deque[float] = deque(maxlen=RECENT_READS)
         """The latest latencies, from which `_routing.policies` estimates the node's distance."""
+        self._read_utilization = 0.0
+        """The utilization without the disk's sync time, because a node serves reads while its sync is late."""
 
         # The moving average of the latency is the sum of the weighted samples divided by the sum of their weights.
         # A sample's weight starts at 1 and decays with its age.
@@ -200,6 +203,8 @@ class Endpoint:
     def reported(self, now: float, load: LoadReport) -> None:
         """Record the load report `load`, which arrived from the node at time `now`."""
         self._utilization = min(UTILIZATION_MAX, max(0.0, load.application_utilization))  # NaN becomes 0.
+        read_parts = [part for name, part in load.utilization.items() if name != "sync"]
+        self._read_utilization = min(self._utilization, max(0.0, *read_parts)) if read_parts else self._utilization
         self._reported_at = now
 
 

@@ -175,7 +175,7 @@ _UNMEASURED: Final = _Factors(spare_capacity=1.0, speed=1.0)
 def _measured_factors(endpoints: Sequence[Endpoint], now: float) -> dict[str, _Factors]:
     """Return the factors of each address. The median stands in for a load or a latency that is unknown."""
     median_s = _median_latency(endpoints, now)
-    loads = [endpoint.utilization(now) for endpoint in endpoints]
+    loads = [None if endpoint.utilization(now) is None else endpoint._read_utilization for endpoint in endpoints]
     reported = [load for load in loads if load is not None]
     median_load = median(reported) if reported else 0.0
 

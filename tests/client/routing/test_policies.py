@@ -157,6 +157,16 @@ def test_weights_follow_the_spare_capacity_of_nodes() -> None:
     assert shares(chosen, candidates, UPDATE_S) == pytest.approx([1 / 3] * 3, abs=0.02)
 
 
+@pytest.mark.parametrize(("part", "share"), [("cpu", 1 / 9), ("queue", 1 / 9), ("lag", 1 / 9), ("sync", 1 / 3)])
+def test_only_the_resources_that_reads_wait_for_lower_a_weight(part, share) -> None:
+    candidates = endpoints()
+    for endpoint, load in zip(candidates, (0.2, 0.2, 0.8), strict=True):
+        parts = {"cpu": 0.2, "queue": 0.0, "lag": 0.0, "sync": 0.0} | {part: load}
+        endpoint.reported(0.0, LoadReport(application_utilization=load, utilization=parts))
+    assert shares(policy("weighted", random.Random(1)), candidates, 0.0)[2] == pytest.approx(share, abs=0.02)
+    assert candidates[2].utilization(0.0) == 0.8
+
+
 def test_a_slow_node_gains_nothing_by_being_idle() -> None:
     candidates = endpoints()
     now = record_reads(candidates, 0.002, 0.002, 0.02)
