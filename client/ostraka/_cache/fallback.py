@@ -99,13 +99,7 @@ class Fallback:
             return None
         if self._reading is reading:
             self._reading = None
-        try:
-            return reading.result()
-        except Unusable as problem:
-            self._warn(str(problem))
-        except OSError as error:
-            self._warn(f"cannot be read: {error}")
-        return None
+        return self._result_of(reading, "read")
 
     def save_load(self, *, has_keys: bool) -> None:
         """Save the state that the copy has just loaded."""
@@ -182,7 +176,7 @@ class Fallback:
 
     def _on_written(self, number: int, saving: Saving | None, writing: asyncio.Future[Outcome]) -> None:
         self._is_writing = False
-        outcome = self._outcome_of(writing, verb="deleted" if saving is None else "written")
+        outcome = self._result_of(writing, verb="deleted" if saving is None else "written")
         pause_s = min(PAUSE_MIN_S + self._file.size_bytes / BYTES_PER_S, PAUSE_MAX_S)
 
         if outcome is Outcome.DONE:
@@ -212,10 +206,10 @@ class Fallback:
         self._goal = None if has_new_load else goal
         self._is_due = True
 
-    def _outcome_of(self, writing: asyncio.Future[Outcome], verb: str) -> Outcome | None:
-        """Return the outcome of a write, or log its failure and return None."""
+    def _result_of(self, operation: asyncio.Future[Result], verb: str) -> Result | None:
+        """Return the result of an operation on the file, or log its failure and return None."""
         try:
-            return writing.result()
+            return operation.result()
         except Unusable as problem:
             self._warn(str(problem))
         except OSError as error:
