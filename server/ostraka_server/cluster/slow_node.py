@@ -172,6 +172,9 @@ class SlowNode:
         `sync_s` is the duration of this node's syncs if its disk is slow, and otherwise None.
         """
         now = self._clock.now()
+        hosted = self._replicas.groups
+        self._yielded_at = {number: at for number, at in self._yielded_at.items() if number in hosted}
+
         yielded = 0
         for group in groups:
             # Two successors that are asked in quick succession would compete in their elections.
