@@ -1,11 +1,13 @@
-"""Measures how the cost of a job depends on the number of workers, for `bench.queues`."""
+"""Empties a queue with worker processes, for `bench.queues`."""
 
 from __future__ import annotations
 
 import asyncio
 import multiprocessing
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from itertools import pairwise
 from multiprocessing.queues import SimpleQueue
 from multiprocessing.synchronize import Barrier
 from time import perf_counter, process_time
@@ -13,80 +15,114 @@ from typing import Any, NamedTuple
 
 import ostraka
 from bench.clusters import Cluster
+from bench.comparison import Sample
 from ostraka import aio
 
 POLICY: dict[str, Any] = {"backoff": (1, 300), "max_deliveries": 10}
 VALUE = bytes(128)
 START_SECONDS_MAX = 120
 
-Record = Callable[[str, str, float], None]
-"""Takes the name of a load, the name of a figure, and its value in one round."""
+JOB_RATE = "jobs/s"
+CPU = "CPU ms per job"
+LONGEST_WAIT = "longest wait for a job, ms"
 
-_SPAWN = multiprocessing.get_context("spawn")
+Worker = Callable[[], AbstractContextManager[Callable[[], object]]]
+"""Connects to a queue, and yields a function that calls `handle` for each job until the queue is empty."""
+
+_CONTEXT = multiprocessing.get_context("forkserver")
+_CONTEXT.set_forkserver_preload([__name__])  # Importing the SDK in each worker would take longer than its jobs.
+
+_handled_at = list[float]()
+"""The time of each job of this process. `perf_counter` is the same clock in all processes."""
 
 
 class _Outcome(NamedTuple):
     """What one worker process has done."""
 
-    jobs: int
+    handled_at: list[float]
     longest_wait_s: float
     cpu_s: float
 
 
-async def fill(endpoints: str, name: str, jobs: int) -> None:
-    """Add jobs to a queue."""
-    async with aio.Client(endpoints, timeout=60.0) as client:
-        await client.queue(name).put_many([VALUE] * jobs)
+def handle(job: object) -> None:
+    """Run an empty job. The workers of all systems call this function."""
+    _handled_at.append(perf_counter())
 
 
-def measure_processes(cluster: Cluster, processes: int, jobs: int, record: Record, *, with_run: bool) -> None:
-    """Empty a queue with worker processes, which call either `run`, or `take` in a loop."""
-    label = f"{processes} processes" + ("" if with_run else " that call take")
-    asyncio.run(fill(cluster.endpoints, label, jobs))
-    ready = _SPAWN.Barrier(processes + 1)
-    results = _SPAWN.SimpleQueue()
-    arguments = cluster.endpoints, label, with_run, ready, results
-    workers = [_SPAWN.Process(target=_serve, args=arguments, daemon=True) for _ in range(processes)]
-    for worker in workers:
-        worker.start()
+def drain(worker: Worker, processes: int, jobs: int, servers_cpu_s: Callable[[], float] | None = None) -> Sample:
+    """Empty a queue that has `jobs` jobs. With `servers_cpu_s`, the figures include the CPU time and the longest wait.
+
+    The rate covers the time from the first job to the last, so that no system pays for starting or stopping a worker.
+    """
+    ready = _CONTEXT.Barrier(processes + 1)
+    results = _CONTEXT.SimpleQueue()
+    workers = [_CONTEXT.Process(target=_serve, args=(worker, ready, results), daemon=True) for _ in range(processes)]
+    for process in workers:
+        process.start()
 
     ready.wait(START_SECONDS_MAX)
-    began = perf_counter()
-    cpu_s = -cluster.cpu_s()
+    before_s = servers_cpu_s() if servers_cpu_s else 0.0
     outcomes: list[_Outcome] = [results.get() for _ in workers]
-    elapsed = perf_counter() - began
-    cpu_s += cluster.cpu_s() + sum(each.cpu_s for each in outcomes)
+    after_s = servers_cpu_s() if servers_cpu_s else 0.0
     ready.wait(START_SECONDS_MAX)  # A process that exits would take CPU time from the others.
-    for worker in workers:
-        worker.join()
+    for process in workers:
+        process.join()
 
-    assert sum(each.jobs for each in outcomes) == jobs, f"the workers of {jobs} jobs have reported {outcomes}"
-    record(label, "jobs/s", jobs / elapsed)
-    if with_run:
-        record(label, "CPU ms per job", 1000 * cpu_s / jobs)
-        record(label, "longest wait for a job, ms", 1000 * max(each.longest_wait_s for each in outcomes))
+    times = [time for each in outcomes for time in each.handled_at]
+    assert len(times) == jobs, f"the workers have run {len(times)} of {jobs} jobs"
+    figures = {JOB_RATE: (jobs - 1) / (max(times) - min(times))}
+    if servers_cpu_s:
+        figures[CPU] = 1000 * (after_s - before_s + sum(each.cpu_s for each in outcomes)) / jobs
+        figures[LONGEST_WAIT] = 1000 * max(each.longest_wait_s for each in outcomes)
+    return figures
 
 
-def _serve(endpoints: str, name: str, with_run: bool, ready: Barrier, results: SimpleQueue[_Outcome]) -> None:
-    times = list[float]()
-
-    def handle(job: ostraka.Job) -> None:
-        times.append(perf_counter())
-
-    with ostraka.Client(endpoints) as client:
-        queue = client.queue(name, **POLICY)
-        client.get(name)  # Connect before the measurement starts.
+def _serve(worker: Worker, ready: Barrier, results: SimpleQueue[_Outcome]) -> None:
+    with worker() as work:
         ready.wait(START_SECONDS_MAX)
         began = perf_counter()
         cpu_began = process_time()
         try:
-            if with_run:
-                queue.run(handle, burst=True)
-            with suppress(ostraka.QueueEmpty):
-                while not with_run:
-                    with queue.take(timeout=0) as job:
-                        handle(job)
+            work()
         finally:
-            longest = max(map(float.__sub__, times, [began, *times]), default=perf_counter() - began)
-            results.put(_Outcome(len(times), longest, process_time() - cpu_began))
+            waits = (later - earlier for earlier, later in pairwise([began, *_handled_at]))
+            results.put(_Outcome(_handled_at, max(waits, default=perf_counter() - began), process_time() - cpu_began))
         ready.wait(START_SECONDS_MAX)
+
+
+def measure_run(cluster: Cluster, processes: int, jobs: int, concurrency: int = 1) -> Sample:
+    """Fill a queue of Ostraka, and empty it with processes that call `run`."""
+    name = f"{processes} processes with concurrency {concurrency}"
+    asyncio.run(_fill(cluster.endpoints, name, jobs))
+    work = partial(_run, concurrency=concurrency)
+    return drain(partial(_worker, cluster.endpoints, name, work), processes, jobs, cluster.cpu_s)
+
+
+def measure_take(cluster: Cluster, processes: int, jobs: int) -> Sample:
+    """Fill a queue of Ostraka, and empty it with processes that call `take` in a loop."""
+    name = f"{processes} processes that call take"
+    asyncio.run(_fill(cluster.endpoints, name, jobs))
+    return drain(partial(_worker, cluster.endpoints, name, _take), processes, jobs)
+
+
+async def _fill(endpoints: str, name: str, jobs: int) -> None:
+    async with aio.Client(endpoints, timeout=60.0) as client:
+        await client.queue(name).put_many([VALUE] * jobs)
+
+
+@contextmanager
+def _worker(endpoints: str, name: str, work: Callable[[ostraka.Queue], None]) -> Iterator[Callable[[], object]]:
+    with ostraka.Client(endpoints) as client:
+        client.get(name)  # Connect before the measurement starts.
+        yield partial(work, client.queue(name, **POLICY))
+
+
+def _run(queue: ostraka.Queue, concurrency: int) -> None:
+    queue.run(handle, concurrency=concurrency, burst=True)
+
+
+def _take(queue: ostraka.Queue) -> None:
+    with suppress(ostraka.QueueEmpty):
+        while True:
+            with queue.take(timeout=0) as job:
+                handle(job)

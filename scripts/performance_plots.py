@@ -17,7 +17,7 @@ from bench import unary, watches
 from bench.comparison import ETCD, OSTRAKA, P50, RATE, Rounds, is_clear, number, ratios
 from bench.data_size import ETCD_BATCHED
 from bench.failover import PAUSE
-from bench.sites import deployments, value_clients
+from bench.sites import deployment_client, deployments
 from scripts.results import Result, Results
 
 WIDTH_INCHES = 5.2
@@ -103,11 +103,12 @@ def _paired_bars(axes: Axes, loads: dict[str, Rounds], figure: str) -> None:
 
 def _deployments(result: Result) -> Figure:
     titles = {
-        value_clients.PUT_LATENCY: "Put latency in ms (lower is better)",
-        value_clients.GET_LATENCY: "Get latency in ms (lower is better)",
+        deployment_client.PUT_LATENCY: "Put latency in ms (lower is better)",
+        deployment_client.ROTATING_GET: "Get in rotation, in ms (lower is better)",
+        deployment_client.NEAREST_GET: "Get at the nearest node, in ms (lower is better)",
         RATE: f"Puts/s of {deployments.CALLERS} callers (higher is better)",
     }
-    figure = Figure(figsize=(WIDTH_INCHES, 7.0), layout="constrained")
+    figure = Figure(figsize=(WIDTH_INCHES, 9.0), layout="constrained")
     for panel, (name, title) in zip(figure.subfigures(len(titles), squeeze=False).flat, titles.items(), strict=True):
         panel.suptitle(title, fontsize=12, fontweight="bold")
         for axes, distance in zip(panel.subplots(ncols=2, sharey=True), deployments.LINKS, strict=True):

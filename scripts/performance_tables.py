@@ -9,9 +9,11 @@ from statistics import median
 
 from bench import (
     large_shard,
+    many_keys,
     many_leases,
     operations,
     python_clients,
+    queues,
     returning_clients,
     steady_load,
     watch_costs,
@@ -21,7 +23,10 @@ from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, number, rati
 from bench.data_size import ETCD_BATCHED
 from bench.failover import FAULTS, PAUSE
 from bench.locks import REDIS
-from bench.sites import deployments, value_clients
+from bench.queue_peers import RQ
+from bench.queue_workers import JOB_RATE
+from bench.servers import POSTGRESQL
+from bench.sites import deployment_client, deployments, value_clients
 from bench.sites import values as site_values
 from bench.sites.network import Link
 from bench.slow_disks import FAILED as FAILED_REQUESTS
@@ -156,6 +161,22 @@ def _data_size(result: Result) -> str:
     return table((size, "Ostraka:", "etcd:"), rows)
 
 
+def _many_keys(result: Result) -> str:
+    scans = result.loads[many_keys.SCAN]
+    load = f"{many_keys.LOAD_PER_S} requests/s"
+    overwrites = ratios(result.loads[many_keys.PUTS], many_keys.MANY, many_keys.FEW)
+    rows = (
+        ("Scan without a load (keys/s)", spread(scans[many_keys.SCAN_ALONE][many_keys.SCAN_RATE])),
+        (f"Scan during {load} (keys/s)", spread(scans[many_keys.BOTH][many_keys.SCAN_RATE])),
+        (f"p99 latency of {load} without a scan (ms)", spread(scans[many_keys.LOAD_ALONE][P99])),
+        (f"p99 latency of {load} during a scan (ms)", spread(scans[many_keys.BOTH][P99])),
+        (f"Overwrite rate of 100 callers, relative to {many_keys.FEW_KEYS:,} keys", verdict(overwrites)),
+        ("Restart after killing all nodes (s)", spread(result.loads[many_keys.RESTART][many_keys.MANY]["s"])),
+    )
+    size = f"{result.setup['keys']:,} keys"
+    return f"{table((size, 'Ostraka:'), rows)}\n\n{result.setup['rounds']} rounds."
+
+
 def _transactions(result: Result) -> str:
     columns = {
         "One shard, per second": _figure(ONE_SHARD, RATE),
@@ -214,8 +235,9 @@ def _side_effects(result: Result, loads: Mapping[str, Rounds], columns: Mapping[
 
 def _deployments(result: Result) -> str:
     columns = {
-        "Put (ms)": _both(value_clients.PUT_LATENCY),
-        "Get (ms)": _both(value_clients.GET_LATENCY),
+        "Put (ms)": _both(deployment_client.PUT_LATENCY),
+        "Get in rotation (ms)": _both(deployment_client.ROTATING_GET),
+        "Get at the nearest node (ms)": _both(deployment_client.NEAREST_GET),
         f"Puts/s of {deployments.CALLERS} callers": _both(RATE),
         "Ratio of the rates": _ratio(OSTRAKA, ETCD),
     }
@@ -267,15 +289,34 @@ def _locks(result: Result) -> str:
     return _with_rounds(result, _by_load("Load", result.loads, columns))
 
 
+def _queue_peers(rounds: Rounds) -> str:
+    workers = f"{queues.WORKERS} processes"
+    titles = {
+        OSTRAKA: ("Ostraka, 3 nodes", workers),
+        queues.CONCURRENT: (
+            "Ostraka, 3 nodes",
+            f"{queues.CONCURRENT_WORKERS} processes with `concurrency={queues.CONCURRENCY}`",
+        ),
+        RQ: ("rq on Redis, not replicated", workers),
+        POSTGRESQL: ("PostgreSQL, not replicated", workers),
+    }
+    rows = [
+        (*title, spread(rounds[side][JOB_RATE]), "" if side == OSTRAKA else _ratio(side, OSTRAKA, JOB_RATE)(rounds))
+        for side, title in titles.items()
+    ]
+    return table(("Queue", "Workers", "Jobs/s:", "Relative to the first row:"), rows)
+
+
 def _queues(result: Result) -> str:
+    others = {load: rounds[OSTRAKA] for load, rounds in result.loads.items()}
+    costs = {figure: values for figure, values in others.pop(queues.COMPARISON).items() if figure != JOB_RATE}
     rows = [
         (f"{load[0].upper()}{load[1:]} ({figure})", spread(values))
-        for load, rounds in result.loads.items()
-        for figures in rounds.values()
+        for load, figures in {f"{queues.WORKERS} processes": costs, **others}.items()
         for figure, values in figures.items()
     ]
     setup = "{rounds} rounds. A backlog has {backlog:,} jobs.".format_map(result.setup)
-    return f"{table(('Load', 'Result:'), rows)}\n\n{setup}"
+    return "\n\n".join((_queue_peers(result.loads[queues.COMPARISON]), table(("Load", "Ostraka:"), rows), setup))
 
 
 def _watches(result: Result) -> str:
@@ -437,6 +478,7 @@ _TABLES = {
     "failover": _failover,
     "slow-disks": _slow_disks,
     "data-size": _data_size,
+    "many-keys": _many_keys,
     "transactions": _transactions,
     "transfers": _transfers,
     "site-values": _site_values,

@@ -2,6 +2,7 @@
 
 Without names, all benchmarks run except large-shard and many-leases.
 The parts deployments, site-values, site-copies and round-trips need root.
+The part queues needs PostgreSQL, and the Python packages that `make tools` installs.
 
 A benchmark prints its result as one line of JSON, which is stored in bench/results/ before anything is rendered. A
 benchmark has no threshold to pass. If it fails, its previous result is kept, and the other benchmarks still run.
@@ -58,13 +59,14 @@ PARTS = (
     Part("failover", "bench.failover", "Compares the pause after a leader fails with etcd's."),
     Part("slow-disks", "bench.slow_disks", "Compares the longest waits with etcd's while the leader's disk stalls."),
     Part("data-size", "bench.data_size", "Compares the put rate, memory and restart time with etcd's as data grows."),
+    Part("many-keys", "bench.many_keys", "Measures scans, overwrites and restarts of 1,000,000 keys."),
     Part("transactions", "bench.transactions", "Compares cross-shard with single-shard transactions."),
     Part("transfers", "bench.transfers", "Compares transaction functions under contention with etcd."),
     Part("site-values", "bench.sites.values", "Compares large puts over emulated links with etcd."),
     Part("site-copies", "bench.sites.values --loads far-copy slow-copy", "Compares node replacements over such links."),
     Part("round-trips", "bench.sites.round_trips", "Compares the round trips of single operations with etcd's."),
     Part("locks", "bench.locks", "Compares locks with those of redis-py."),
-    Part("queues", "bench.queues", "Measures the work queue."),
+    Part("queues", "bench.queues", "Compares the work queue with rq and PostgreSQL."),
     Part("watches", "bench.watches", "Compares watches with those of etcd."),
     Part("watch-costs", "bench.watch_costs", "Compares the CPU time of watches with etcd's."),
     Part("balance", "bench.balance", "Compares the balancers while one follower is slow."),

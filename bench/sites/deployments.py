@@ -1,7 +1,7 @@
 """Compares puts and gets with etcd in three emulated zones or regions, for three sizes of values. Needs root.
 
-The client is at the leaders' site. One caller measures the latencies, each for a third of --seconds. Then many callers
-measure the rate of puts.
+The client is at the leaders' site. One caller measures the latency of puts, of gets in rotation over all three nodes,
+and of gets at the nearest node. Then many callers measure the rate of puts for --seconds.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from functools import partial
 from bench import comparison
 from bench.clusters import SHORT_FLUSH_INTERVAL_MS
 from bench.comparison import Sample
-from bench.sites import clusters, value_clients
+from bench.sites import clusters, deployment_client
 from bench.sites.clusters import Cluster
 from bench.sites.network import HOME, Link
 
@@ -30,8 +30,8 @@ def load_name(distance: str, size: str) -> str:
 
 
 def measure(value_bytes: int, seconds: float, cluster: Cluster) -> Sample:
-    """Return the median latencies of one caller, and the put rate of CALLERS."""
-    with cluster.client(HOME, value_clients.__name__, "put_and_get", CALLERS, value_bytes, seconds) as client:
+    """Return the latencies of one caller, and the put rate of CALLERS."""
+    with cluster.client(HOME, deployment_client.__name__, CALLERS, value_bytes, seconds) as client:
         client.receive()
         client.send()
         figures: Sample = client.receive(2 * seconds)

@@ -1,6 +1,6 @@
-"""The client processes of `bench.sites.values` and `bench.sites.deployments`.
+"""The client processes of `bench.sites.values`.
 
-    python -m bench.sites.value_clients SYSTEM ENDPOINT write|put_and_get|fill|stand_by ARGUMENT...
+    python -m bench.sites.value_clients SYSTEM ENDPOINT write|fill|stand_by ARGUMENT...
 
 A process prints "ready" once it is connected. The next line on standard input starts a load, or stops a bystander.
 The process then prints its figures as JSON.
@@ -18,18 +18,14 @@ from importlib import import_module
 from time import perf_counter, process_time
 from typing import Any
 
-from bench.comparison import ETCD, P50, RATE, Sample, closed_loop
+from bench.comparison import ETCD, Sample
 from bench.watch_clients import host_and_port
 
 TIMEOUT_S = 5
 """The time limit of a put, which is the SDK's default."""
 LOCK_TIMEOUT_S = 5
 FILLED_VALUE_BYTES = 100_000
-WARM_UP_S = 0.5
-"""Covers the slow start of TCP at a round trip of 40 ms."""
 
-PUT_LATENCY = "put p50 ms"
-GET_LATENCY = "get p50 ms"
 FAILED = "failed puts"
 SMALL_PUT = "longest small put s"
 LOST_HERE = "locks lost in the shard"
@@ -47,7 +43,7 @@ def _error_class(system: str) -> Any:
     return import_module("aetcd").ClientError if system == ETCD else import_module("ostraka").OstrakaError
 
 
-async def _ready() -> None:
+async def ready() -> None:
     """Report that this process is ready, and wait for the next line on standard input."""
     print(json.dumps("ready"), flush=True)
     await asyncio.to_thread(sys.stdin.readline)
@@ -68,7 +64,7 @@ async def write(system: str, endpoint: str, callers: float, value_bytes: float, 
 
     async with connect(system, endpoint, timeout=TIMEOUT_S) as client:
         await client.put(b"connected", b"")
-        await _ready()
+        await ready()
 
         began = perf_counter()
         cpu_s = process_time()
@@ -79,27 +75,6 @@ async def write(system: str, endpoint: str, callers: float, value_bytes: float, 
             "cpu s": process_time() - cpu_s,
             FAILED: outcomes[FAILED],
         }
-
-
-async def put_and_get(system: str, endpoint: str, callers: float, value_bytes: float, seconds: float) -> Sample:
-    """Time the puts and gets of one caller, and then the puts of all. Each has its own key in the first shard."""
-    values = [random.randbytes(int(value_bytes)) for _ in range(int(callers))]
-
-    async def put(number: int) -> None:
-        await client.put(b"k/%d" % number, values[number])
-
-    async def get(number: int) -> None:
-        found = await client.get(b"k/%d" % number)
-        assert found.value == values[number]
-
-    async with connect(system, endpoint, timeout=60) as client:
-        await put(0)
-        await _ready()
-
-        puts = await closed_loop(put, 1, seconds / 3, WARM_UP_S)
-        gets = await closed_loop(get, 1, seconds / 3, WARM_UP_S)
-        concurrent = await closed_loop(put, len(values), seconds, WARM_UP_S)
-        return {PUT_LATENCY: puts[P50], GET_LATENCY: gets[P50], RATE: concurrent[RATE]}
 
 
 async def fill(system: str, endpoint: str, total_bytes: float) -> Sample:
@@ -113,7 +88,7 @@ async def fill(system: str, endpoint: str, total_bytes: float) -> Sample:
 
     async with connect(system, endpoint, timeout=60) as client:
         await client.put(b"connected", b"")
-        await _ready()
+        await ready()
 
         began = perf_counter()
         await (asyncio.gather(*(put_each() for _ in range(50))) if system == ETCD else client.put_many(items))
@@ -133,7 +108,7 @@ async def stand_by(system: str, endpoint: str) -> Sample:
         for lock in locks.values():
             await lock.acquire()
 
-        stop = asyncio.create_task(_ready())
+        stop = asyncio.create_task(ready())
         longest_s = 0.0
         while not stop.done():
             began = perf_counter()
@@ -152,7 +127,7 @@ async def stand_by(system: str, endpoint: str) -> Sample:
 
 def main() -> None:
     system, endpoint, role, *arguments = sys.argv[1:]
-    roles: dict[str, Any] = {"write": write, "put_and_get": put_and_get, "fill": fill, "stand_by": stand_by}
+    roles: dict[str, Any] = {"write": write, "fill": fill, "stand_by": stand_by}
     print(json.dumps(asyncio.run(roles[role](system, endpoint, *map(float, arguments)))), flush=True)
 
 

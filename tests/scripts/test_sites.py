@@ -8,7 +8,7 @@ import os
 import pytest
 
 from bench.comparison import OSTRAKA
-from bench.sites import clusters, deployments, value_clients, values
+from bench.sites import clusters, deployment_client, deployments, value_clients, values
 from bench.sites.network import Link
 
 
@@ -29,5 +29,7 @@ def test_puts_are_delayed_limited_and_counted() -> None:
     assert 0.001 < figures[values.THROUGHPUT] < link.mbit_per_s / 8
     assert figures[value_clients.SMALL_PUT] > link.round_trip_ms / 1000
     assert figures[values.SENT] > 0.5, "at least one of the two followers has received every value"
-    assert latencies[value_clients.PUT_LATENCY] > 0.9 * link.round_trip_ms, "the histogram rounds a latency"
+    assert latencies[deployment_client.PUT_LATENCY] > 0.9 * link.round_trip_ms, "the histogram rounds a latency"
+    assert latencies[deployment_client.NEAREST_GET] > link.round_trip_ms, "the leader contacts a follower"
+    assert latencies[deployment_client.ROTATING_GET] > 1.5 * link.round_trip_ms, "two of three nodes are distant"
     assert os.readlink("/proc/thread-self/ns/net") == namespace
