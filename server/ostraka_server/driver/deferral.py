@@ -24,10 +24,11 @@ from ostraka_server.paxos.messages import Accept
 from ostraka_server.shard.group import Group
 from ostraka_server.values import ReplicaId
 
-DEFERRED_S = 0.05
+DEFERRED_S = 0.01
 """How long an entry waits for its quorum before it is also sent to the followers that were not needed so far.
 
-One write suffers this delay if the fastest follower stalls.
+One write suffers this delay if the fastest follower stalls. It is longer than a round of consensus on healthy disks
+in one site, because the deferral would otherwise save nothing.
 """
 
 DEFERRED_BYTES_MAX = 256 << 10
