@@ -16,11 +16,13 @@ import random
 import subprocess
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import cycle
+from math import ceil
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,6 +37,7 @@ LONGEST = {"put": "longest put ms", "get": "longest get ms"}
 FAILED = "failed"
 INTERVAL_S = 0.01
 TIMEOUT_S = 20.0
+BALANCED_WITHIN_S = 300.0
 VALUE = bytes(128)
 
 
@@ -149,6 +152,17 @@ async def _split(cluster: Cluster, shards: int) -> None:
             await client.split(f"{shard:03}")
 
 
+async def _until_balanced(cluster: Cluster) -> None:
+    """Wait until the nodes lead equally many shards. The rate depends on that, and one leader moves per second."""
+    async with asyncio.timeout(BALANCED_WITHIN_S), Client(cluster.endpoints, timeout=TIMEOUT_S) as client:
+        while True:
+            shards = (await client.shards()).shards
+            led = Counter(shard.leader_node for shard in shards)
+            if "" not in led and max(led.values()) <= ceil(len(shards) / len(cluster.pids)):
+                return
+            await asyncio.sleep(1.0)
+
+
 async def _put_rate(cluster: Cluster, load: RateLoad, seconds: float) -> Sample:
     async def put(caller: int) -> None:
         await client.put(f"{caller % load.shards:03}/{random.randrange(1000)}", VALUE)
@@ -169,6 +183,10 @@ def _compare_rates(syncs: SlowSyncs, options: argparse.Namespace) -> None:
         for name, load in RATE_LOADS.items():
             for cluster in (here, there):
                 asyncio.run(_split(cluster, load.shards))
+            if load.shards > 1:
+                for cluster in (here, there):
+                    asyncio.run(_until_balanced(cluster))
+
             measure = partial(_measure_rate, syncs, load, options.seconds)
             rounds = comparison.alternate(name, {"here": here, "there": there}, measure, options.rounds)
             for figure in (RATE, P99):
