@@ -6,6 +6,8 @@ linearizable get every 10 ms, to all nodes in rotation, without waiting for earl
 With --rates, it instead compares the put rate with that of another version of Ostraka while all disks are slow:
 
     .venv/bin/python -m bench.slow_disks --rates ../before
+
+Keep such rounds as long as the flush interval of 10 s. A shorter one is much slower if it meets the stores' flushes.
 """
 
 from __future__ import annotations
