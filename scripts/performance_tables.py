@@ -22,10 +22,9 @@ from bench import (
 from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, number, ratios, spread, verdict
 from bench.data_size import ETCD_BATCHED
 from bench.failover import FAULTS, PAUSE
-from bench.locks import REDIS
 from bench.queue_peers import RQ
 from bench.queue_workers import JOB_RATE
-from bench.servers import POSTGRESQL
+from bench.servers import POSTGRESQL, REDIS
 from bench.sites import deployment_client, deployments, value_clients
 from bench.sites import values as site_values
 from bench.sites.network import Link
