@@ -213,9 +213,5 @@ def _check_transaction(result: Response) -> None:
 def _check_exchange(frames: list[Response]) -> None:
     """Calls of one frame are concurrent: reads may see the key before the put, and after the delete."""
     replies = {reply["id"]: reply for frame in frames for reply in frame["replies"]}
-    assert {id_: next(kind for kind in reply if kind != "id") for id_, reply in replies.items()} == {
-        "1": "put",
-        "2": "get",
-        "3": "range",
-        "4": "delete",
-    }
+    kinds = {id_: reply.keys() - {"id", "scanned_rows"} for id_, reply in replies.items()}
+    assert kinds == {"1": {"put"}, "2": {"get"}, "3": {"range"}, "4": {"delete"}}, replies
