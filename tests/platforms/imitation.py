@@ -1,6 +1,7 @@
 """Makes a Python process on Linux lack what Windows or macOS lacks.
 
-This finds uses of missing modules and attributes. It cannot reproduce the behaviour of another kernel.
+This finds uses of missing modules and attributes. It adds only the parts of Windows that the SDK uses.
+It cannot reproduce the behaviour of another kernel.
 """
 
 from __future__ import annotations
@@ -10,7 +11,10 @@ from pathlib import Path
 # The libraries are imported first, because they detect the platform at import and must still work on Linux.
 WINDOWS = """
 import asyncio, os, select, shutil, signal, socket, ssl, subprocess, sys, sysconfig, tempfile, time, uuid, zoneinfo
-import click, grpc, rich.console
+import click, fcntl, grpc, rich.console
+msvcrt = sys.modules["msvcrt"] = type(os)("msvcrt")
+vars(msvcrt).update(LK_NBLCK=fcntl.LOCK_EX | fcntl.LOCK_NB, locking=fcntl.lockf)
+os.O_BINARY = 0
 for module, names in {
     time: [name for name in dir(time) if name.lower().startswith("clock_")] + ["tzset"],
     os: "fork register_at_fork fchown fchmod chown geteuid getuid O_NOFOLLOW O_NONBLOCK O_NOCTTY O_DIRECTORY O_CLOEXEC "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -93,3 +94,19 @@ def test_binary_data_survives_a_dump_a_paged_delete_and_a_load(windows: Python, 
     assert windows(*CLI, "del", "--prefix", "binary", "--paged").stdout == b"1\n"
     windows(*CLI, "load", "backup")
     assert windows(*CLI, "get", "binary").stdout == value + b"\n"
+
+
+def test_a_cache_starts_from_its_fallback_file(windows: Python, endpoint: str) -> None:
+    program = """
+import sys
+from ostraka import Client
+with Client(sys.argv[1]) as client:
+    with client.cache(prefix="fallback/", start_in_background=True, fallback_file="settings.cache") as settings:
+        print(settings["fallback/color"].decode())
+"""
+    windows(*CLI, "put", "fallback/color", "green")
+    assert windows("-c", program, endpoint).stdout == b"green\n"
+
+    with socket.socket() as unreachable:  # It is bound, but does not listen.
+        unreachable.bind(("127.0.0.1", 0))
+        assert windows("-c", program, f"127.0.0.1:{unreachable.getsockname()[1]}").stdout == b"green\n"
