@@ -28,7 +28,7 @@ from ostraka_server.tls.certificates import Certificates
 from tests.certificates import create_certs, node_ca
 from tests.e2e.harness import tool
 from tests.rigs.engines import both_engines
-from tests.tls.handshakes import EC, issue
+from tests.tls.handshakes import EC, handshake, issue
 
 NEW_KEY = {
     "RSA": "rsa:2048",
@@ -95,14 +95,20 @@ def test_other_key_types_are_rejected_at_startup_and_on_renewal(
     certs: Path, key_type: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     running = node(certs)
-    before = running.replicas.get(), running.http.get(), running.expiry()
+    client = ssl.create_default_context(cafile=certs / "ca.crt")
+    client.load_cert_chain(certs / "n1.crt", certs / "n1.key")
+
+    def presented():
+        return [handshake(port, client).getpeercert(binary_form=True) for port in (running.replicas, running.http)]
+
+    before = presented(), running.expiry()
     issue(certs, "n1", NEW_KEY[key_type])
     message = rf"n1\.crt has a key type that gRPC does not support \({key_type}\)"
     with pytest.raises(CertificateError, match=message):
         node(certs)
     with pytest.raises(CertificateError, match=message):
         aio.Client("db1", cert=certs / "n1.crt", key=certs / "n1.key")
-    assert (running.replicas.get(), running.http.get(), running.expiry()) == before
+    assert (presented(), running.expiry()) == before
     assert f"({key_type})" in caplog.text
 
 
