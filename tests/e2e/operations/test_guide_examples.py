@@ -169,10 +169,20 @@ def test_a_restore_selects_the_cut_that_the_guide_says(cluster: Cluster, line: i
 def test_a_backup_is_uploaded_with_rclone(cluster: Cluster) -> None:
     # The remote named s3 is a local directory here. tests/deploy/test_chart_backups.py uploads to an S3 server.
     remote = "export RCLONE_CONFIG=/dev/null RCLONE_CONFIG_S3_TYPE=local\n"
-    result = shell(cluster, remote + block_with("backup", "--upload").replace("rclone", tool("rclone")))
+    result = shell(cluster, remote + block_with("backup", "s3:bucket'").replace("rclone", tool("rclone")))
 
     assert result.returncode == 0, result.stderr
     assert Path("bucket/shop.db").read_bytes() == Path("shop.db").read_bytes()
+
+
+def test_a_backup_is_encrypted_by_rclone(cluster: Cluster) -> None:
+    remote = 'export RCLONE_CONFIG="$PWD/rclone.conf" RCLONE_CONFIG_S3_TYPE=local BACKUP_PASSWORD=secret\n'
+    result = shell(cluster, remote + block_with("backup", "crypt").replace("rclone", tool("rclone")))
+
+    assert result.returncode == 0, result.stderr
+    (uploaded,) = Path("bucket/shop").iterdir()
+    assert b"SQLite" not in uploaded.read_bytes()
+    assert Path("downloaded.db").read_bytes() == Path("shop.db").read_bytes()
 
 
 def test_the_crontab_line_skips_a_run_while_the_lock_is_held(cluster: Cluster) -> None:
