@@ -1,6 +1,8 @@
 """Each job is credited exactly once while workers freeze, leaders die and shards split."""
 
 from contextlib import suppress
+from functools import partial
+from math import inf
 from random import Random
 from types import SimpleNamespace
 
@@ -18,7 +20,7 @@ pytestmark = pytest.mark.simulation
 STEPS_MAX = 300
 
 
-async def scenario(cluster):
+async def scenario(cluster, freezes_max=inf):
     scene = Scene(SimpleNamespace(injections=(), random=Random), cluster)
     workload = credits.Credits(scene)
     client = cluster.client(timeout=20)
@@ -41,7 +43,7 @@ async def scenario(cluster):
     # Continue until frozen workers have lost jobs, so that the test does not depend on a lucky seed.
     counts = cluster.trace.counts
     for _ in range(STEPS_MAX):
-        if counts["credit JobLost"] >= 2 or counts["credit worker frozen"] >= 12:
+        if counts["credit JobLost"] >= 2 or counts["credit worker frozen"] >= freezes_max:
             break
         await add_jobs()
         await cluster.sleep(0.2)
@@ -49,7 +51,7 @@ async def scenario(cluster):
     scene.is_stopped = True
     await workload.finish()
     await cluster.sleep(0.01)  # A violation ends the run in the next iteration.
-    assert counts["credit JobLost"] and counts["job credited"]
+    return counts
 
 
 @pytest.fixture(autouse=True)
@@ -59,7 +61,11 @@ def frequent_freezes(monkeypatch):
 
 @pytest.mark.deep
 def test_each_job_is_credited_once():
-    run(scenario)
+    async def with_lost_jobs(cluster):
+        counts = await scenario(cluster)
+        assert counts["credit JobLost"] and counts["job credited"]
+
+    run(with_lost_jobs)
 
 
 @pytest.mark.deep
@@ -67,7 +73,7 @@ def test_each_job_is_credited_once():
 def test_a_seeded_bug_is_detected(name):
     def run_seeds():
         for seed in range(20):  # A bug shows only if a worker freezes at a particular step.
-            run(scenario, seed=seed)
+            run(partial(scenario, freezes_max=12), seed=seed)  # With a bug, no job may ever be lost.
 
     with MUTANTS[name].alive(), pytest.raises(Violation, match="was credited"):
         run_seeds()
