@@ -185,9 +185,8 @@ def _compare_rates(syncs: SlowSyncs, options: argparse.Namespace) -> None:
         for name, load in RATE_LOADS.items():
             for cluster in (here, there):
                 asyncio.run(_split(cluster, load.shards))
-            if load.shards > 1:
-                for cluster in (here, there):
-                    asyncio.run(_until_balanced(cluster))
+            for cluster in (here, there):
+                asyncio.run(_until_balanced(cluster))
 
             measure = partial(_measure_rate, syncs, load, options.seconds)
             rounds = comparison.alternate(name, {"here": here, "there": there}, measure, options.rounds)
