@@ -51,6 +51,7 @@ async def scenario(cluster, freezes_max=inf):
     scene.is_stopped = True
     await workload.finish()
     await cluster.sleep(0.01)  # A violation ends the run in the next iteration.
+    assert counts["job credited"]
     return counts
 
 
@@ -63,7 +64,7 @@ def frequent_freezes(monkeypatch):
 def test_each_job_is_credited_once():
     async def with_lost_jobs(cluster):
         counts = await scenario(cluster)
-        assert counts["credit JobLost"] and counts["job credited"]
+        assert counts["credit JobLost"]
 
     run(with_lost_jobs)
 
