@@ -84,7 +84,7 @@ class Cluster(ABC):
 
     @abstractmethod
     def elections(self) -> float:
-        """Return a counter of the elections and transfers, without the one that follows each change of the voters."""
+        """Return a counter of the leader changes that the node at HOME has observed, including transfers."""
 
     @abstractmethod
     def rejections(self) -> float:
@@ -182,8 +182,8 @@ class Ostraka(Cluster):
         return time.monotonic() - began
 
     def elections(self) -> float:
-        address = self._http_address(HOME)
-        return sum(_samples(address, "ostraka_group_leaders_total")) - sum(_samples(address, "ostraka_group_epoch{"))
+        # A node of a release before 0.9 also counts each change of the voters.
+        return sum(_samples(self._http_address(HOME), "ostraka_group_leaders_total"))
 
     def rejections(self) -> float:
         return sum(_samples(self._http_address(HOME), "ostraka_operations_refused_total"))

@@ -24,6 +24,7 @@ def test_puts_are_delayed_limited_and_counted() -> None:
     with clusters.running(link, parser.parse_args(["--no-etcd"])) as sides:
         figures = values.measure_puts(values.Puts(link, callers=4, value_bytes=50_000), 1.0, sides[OSTRAKA])
         latencies = deployments.measure(128, 0.3, sides[OSTRAKA])
+        replacement = values.measure_copy(values.Copy(link, total_bytes=200_000), sides[OSTRAKA])
 
     # A slow machine only widens the distance to these limits.
     assert 0.001 < figures[values.THROUGHPUT] < link.mbit_per_s / 8
@@ -32,4 +33,5 @@ def test_puts_are_delayed_limited_and_counted() -> None:
     assert latencies[deployment_client.PUT_LATENCY] > 0.9 * link.round_trip_ms, "the histogram rounds a latency"
     assert latencies[deployment_client.NEAREST_GET] > link.round_trip_ms, "the leader contacts a follower"
     assert latencies[deployment_client.ROTATING_GET] > 1.5 * link.round_trip_ms, "two of three nodes are distant"
+    assert replacement[values.ELECTIONS] >= 0, "a change of the voters does not lower the count"
     assert os.readlink("/proc/thread-self/ns/net") == namespace

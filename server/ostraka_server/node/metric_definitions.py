@@ -202,7 +202,7 @@ OF_GROUP: tuple[Metric[Group], ...] = (
     Metric(
         C,
         "ostraka_group_leaders_total",
-        "Leader changes that this node has observed. Each move causes one or two. "
+        "Leader changes that this node has observed. A move causes up to two. "
         "For other causes, see OstrakaLeaderUnstable.",
         lambda g: g.stats.leaders,
     ),
