@@ -84,7 +84,7 @@ def snapshot_resets_the_promise() -> Patches:
     truncate, install = AcceptorLog.truncate, Group.install
 
     def reset_and_truncate(self: AcceptorLog, group: int, base: int) -> None:
-        state = self._state(group)
+        state = self._state_to_change(group)
         if base > max(state.decided_through, WAKES_AT - EARLIER):  # Only a snapshot goes beyond that slot.
             self._set(group, state._replace(promised=NO_BALLOT))
         truncate(self, group, base)
