@@ -48,7 +48,7 @@ from tests.simulation.stack.scenarios.prepared_split import write_during_the_cop
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
 from tests.simulation.stack.scenarios.shared_reads import read_all_shards_after_each_write
 from tests.simulation.stack.scenarios.shortest_lease import hold_the_shortest_lease
-from tests.simulation.stack.scenarios.slow_child import seal_before_the_copy
+from tests.simulation.stack.scenarios.slow_child import seal_before_the_copy, stop_before_the_copy
 from tests.simulation.stack.scenarios.unsynced_snapshot import power_loss_after_a_snapshot
 
 
@@ -289,7 +289,9 @@ MUTANTS: dict[str, Mutant] = {
         _splitting("P8", set(), splitting.snapshots_overtake_splits), script=crash_after_the_parents_snapshot
     ),
     "sessions stay behind": _splitting("P6 P10 P13", {Fault.CRASH, Fault.PARTITION}, splitting.sessions_stay_behind),
-    "shards without a store flushed": _splitting("P6 P10", {Fault.CRASH}, splitting.borrowers_flushed),
+    "shards without a store flushed": replace(
+        _splitting("P6 P10", {Fault.CRASH}, splitting.borrowers_flushed), script=stop_before_the_copy
+    ),
     "incomplete copies used": replace(
         _splitting("P6 P10", set(), splitting.incomplete_copies_used), script=write_during_the_copy
     ),
