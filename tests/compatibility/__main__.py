@@ -23,7 +23,7 @@ from tests.repo.sources import ROOT
 
 def main(folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
-    save(folder / "sdk.json", sdk.offered(sdk.all_public_names()))
+    save(folder / "sdk.json", sdk.offered(sdk.public_names()))
     save(folder / "modules.json", modules.offered(modules.public_paths()))
     save(folder / "command_line.json", command_line.offered())
     save(folder / "output.json", output.offered())

@@ -3,7 +3,7 @@
 from contextlib import chdir
 from pathlib import Path
 
-from ostraka.cli.session import Session
+from ostraka._cli.session import Session
 from ostraka.testing import Cluster
 from tests.compatibility.comparison import Offer
 from tests.compatibility.output import json_fields, printed

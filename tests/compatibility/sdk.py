@@ -10,7 +10,6 @@ import importlib
 import inspect
 import itertools
 import sys
-import textwrap
 import types
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -18,63 +17,38 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from ostraka._util.public import defining_module
 from tests.compatibility.annotations import PRIVATE, in_words, is_own, is_union, resolved
 from tests.compatibility.comparison import GIVEN, NEEDED, Offer
+from tests.repo import sources
 
 MODULES = (
     "ostraka",
     "ostraka.aio",
-    "ostraka.txn",
-    "ostraka.errors",
-    "ostraka.values",
-    "ostraka.sync",
-    "ostraka.clock",
+    "ostraka.backup.create",
+    "ostraka.backup.errors",
+    "ostraka.backup.job",
+    "ostraka.backup.model",
+    "ostraka.backup.query",
+    "ostraka.backup.reader",
+    "ostraka.backup.restore",
+    "ostraka.backup.update",
+    "ostraka.backup.verification",
+    "ostraka.balancing",
     "ostraka.checking",
     "ostraka.checking.transactions",
     "ostraka.checking.witness",
+    "ostraka.election",
+    "ostraka.errors",
+    "ostraka.integrations.celery",
+    "ostraka.integrations.limits",
+    "ostraka.prometheus",
+    "ostraka.recipes.queue",
     "ostraka.testing",
     "ostraka.testing.plugin",
-    "ostraka.backup.errors",
+    "ostraka.txn",
 )
-"""The modules whose names are all public. An object in several of them is described under the first one's name."""
-
-SELECTED = {
-    "ostraka.access": ("Access", "CreatedToken"),
-    "ostraka.backup.create": ("create_backup", "create_stale_backup"),
-    "ostraka.backup.job": ("BackupRejected", "Observer", "Result"),
-    "ostraka.backup.model": ("Confirmation", "Cut", "Lease", "Shard"),
-    "ostraka.backup.query": ("InvalidQuery", "Page", "Value", "query"),
-    "ostraka.backup.reader": ("BackupReader",),
-    "ostraka.backup.restore": ("Progress", "Restored", "restore"),
-    "ostraka.backup.update": ("NewBackupNeeded", "follow_backup", "update_backup"),
-    "ostraka.backup.verification": ("verify",),
-    "ostraka.balancing": ("Balancing", "Endpoint", "EndpointState", "Policy"),
-    "ostraka.cache": ("Cache",),
-    "ostraka.election": ("Election", "Observation"),
-    "ostraka.integrations.celery": ("Scheduler",),
-    "ostraka.integrations.limits": ("AsyncStorage", "Storage"),
-    "ostraka.locks": ("Lock",),
-    "ostraka.position": ("Position",),
-    "ostraka.prometheus": ("register",),
-    "ostraka.recipes.barrier": ("Barrier",),
-    "ostraka.recipes.permit": ("Permit",),
-    "ostraka.recipes.queue": ("Job", "PendingJob", "Queue"),
-    "ostraka.recipes.registration": ("Registration",),
-    "ostraka.recipes.rwlock": ("ReadWriteLock",),
-    "ostraka.recipes.semaphore": ("Semaphore",),
-    "ostraka.sync_access": ("Access",),
-    "ostraka.sync_locks": ("Election", "Lease", "Lock"),
-    "ostraka.sync_queue": ("Job", "Queue"),
-    "ostraka.sync_recipes": ("Barrier", "Permit", "ReadWriteLock", "Semaphore"),
-    "ostraka.sync_transactions": ("Transaction",),
-    "ostraka.sync_watches": ("Cache", "Subscription", "Watch"),
-    "ostraka.testing.cluster": ("Cluster",),
-    "ostraka.testing.errors": ("ClusterError",),
-    "ostraka.testing.node": ("Node",),
-    "ostraka.transactions": ("Transaction",),
-    "ostraka.watches": ("Subscription", "Watch"),
-}
-"""The public names of the modules that also define helpers for the rest of the SDK."""
+"""The public modules, except the generated ones. An object in several of them is described under the first one."""
 
 FIXTURES = "ostraka.testing.plugin."
 """The prefix of the test kit's fixtures. Programs name them, but never call them."""
@@ -91,24 +65,8 @@ Things = Iterator[tuple[str, dict[str, Any]]]
 
 
 def public_names(modules: Iterable[str] = MODULES) -> Names:
-    """Of each module what stands in its `__all__`, and what it defines itself without an underscore."""
-    return {name: sorted(_public_names(importlib.import_module(name))) for name in modules}
-
-
-def all_public_names() -> Names:
-    """Return the public names of this checkout, by module."""
-    return dict(sorted({**public_names(), **SELECTED}.items()))  # A stored record has this order too.
-
-
-def _public_names(module: types.ModuleType) -> Iterator[str]:
-    defined = set(getattr(module, "__all__", ()))
-    for statement in ast.parse(inspect.getsource(module)).body:
-        match statement:
-            case ast.ClassDef(name=name) | ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
-                defined.add(name)
-            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
-                defined.add(name)
-    return (name for name in defined if not name.startswith("_") or name == "__version__")
+    """Return the names that each module exports."""
+    return {name: sorted(importlib.import_module(name).__all__) for name in modules}
 
 
 def names_of(offer: Offer) -> Names:
@@ -189,7 +147,7 @@ class _Sdk:
     def _annotated(self, kind: type, name: str) -> dict[str, Any]:
         for each in kind.__mro__:
             if annotation := inspect.get_annotations(each).get(name):
-                return {GIVEN: self._types(annotation, vars(sys.modules[each.__module__]))}
+                return {GIVEN: self._types(annotation, vars(sys.modules[defining_module(each)]))}
         return {}
 
     # -- functions
@@ -236,7 +194,7 @@ def _ways(parameter: inspect.Parameter, position: int) -> list[str]:
 
 def _attributes(kind: type) -> Iterator[str]:
     """The public attributes that a class defines, or that its methods give to `self`."""
-    source = ast.parse(textwrap.dedent(inspect.getsource(kind)))
+    source = sources.definition(kind)
     given = (node for node in ast.walk(source) if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
     names = {node.attr for node in given if isinstance(node.value, ast.Name) and node.value.id == "self"}
     names |= set(vars(kind)) | set(inspect.get_annotations(kind))
@@ -251,7 +209,7 @@ def _operators(kind: type) -> list[str]:
 def _scope(function: Callable[..., object]) -> Mapping[str, object]:
     """Where the names in a function's annotations are looked up: where it was written, then where it was wrapped."""
     if isinstance(function, type):
-        return ChainMap(*(vars(sys.modules[each.__module__]) for each in function.__mro__))
+        return ChainMap(*(vars(sys.modules[defining_module(each)]) for each in function.__mro__))
     return ChainMap(inspect.unwrap(function).__globals__, function.__globals__)
 
 

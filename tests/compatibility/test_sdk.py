@@ -16,6 +16,8 @@ from enum import Enum
 from typing import Literal, NamedTuple
 from google.protobuf.empty_pb2 import Empty
 
+__all__ = ["TIMEOUT", "Client", "Code", "Failure", "How", "Late", "Put", "Refused", "Row", "field", "from_wire"]
+
 TIMEOUT = 5.0
 How = Literal["fast", "safe"] | int
 

@@ -34,14 +34,14 @@ async def fill(cluster, release, backup):
         await client.access.set_mode("audit")
 
     async def ostraka(*arguments):
-        command = (*release, "env", f"OSTRAKA_TOKEN={tokens['ada']}", sys.executable, "-m", "ostraka.cli")
+        command = (*release, "env", f"OSTRAKA_TOKEN={tokens['ada']}", sys.executable, "-m", "ostraka")
         await asyncio.to_thread(output, *command, "--endpoints", ",".join(cluster.endpoints), *arguments)
 
     backup.parent.mkdir()
     await ostraka("access", "on")
     await ostraka("backup", "create", str(backup))
     async with cluster.client(timeout=20.0, token=tokens["checkout"]) as client:
-        await _fill_queue(client.queue("shop/jobs"))
+        await _fill_queue(client.queue("shop/jobs", backoff=None, max_deliveries=None))
     await call_etcd(cluster, tokens, "Lease/LeaseGrant", etcd.LeaseGrantRequest(ID=ETCD_LEASE, TTL=YEAR_S))
     await call_etcd(cluster, tokens, "KV/Put", etcd.PutRequest(key=b"/leased", value=b"up", lease=ETCD_LEASE))
     for value in (b"first", b"second"):
@@ -116,7 +116,7 @@ async def verify_data(cluster, contents):
         assert await client.ttl("shop/session") > 0
         with pytest.raises(PermissionDenied):
             await client.put("tariffs/tea", "0")
-        queue, jobs = client.queue("shop/jobs"), []
+        queue, jobs = client.queue("shop/jobs", backoff=None, max_deliveries=None), []
         for _ in range(2):
             async with queue.take(timeout=30) as job:
                 jobs.append((job.value, job.deliveries))

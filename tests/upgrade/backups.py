@@ -13,8 +13,8 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from ostraka import Client
+from ostraka.backup._schema import FORMAT
 from ostraka.backup.model import Lease
-from ostraka.backup.schema import FORMAT
 from ostraka.testing import Cluster
 from tests.backup.files import create
 from tests.e2e.commands import output

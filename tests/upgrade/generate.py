@@ -1,7 +1,8 @@
 """Stores a release for the tests of later ones: `python -m tests.upgrade.generate COMMIT`.
 
 The script builds the commit's wheel, and runs clusters of that wheel to create data directories and a backup. It writes
-them and the commit's examples to the folder of the commit's feature level, which must not exist yet.
+them, the results of replaying generated logs, and the commit's examples to the folder of the commit's feature level,
+which must not exist yet.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from tests.e2e.harness import Cluster, configured, data_replica, until
 from tests.e2e.member import Member
 from tests.e2e.tools.packages import build
 from tests.repo.sources import ROOT
-from tests.upgrade import administered, batched, bounded, failed, releases, sharded, upgraded, zoned
+from tests.upgrade import administered, batched, bounded, failed, logs, releases, sharded, upgraded, zoned
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Json, fill, normalized, seen, stage
 from tests.upgrade.sessions import commands
@@ -54,8 +55,14 @@ def main() -> None:
         archives += asyncio.run(_archive_batched(directory / "batched", directory / "installed"))
         archives += asyncio.run(_archive_zoned(directory / "zoned", prefix))
         archives += asyncio.run(_archive_bounded(directory / "bounded", prefix))
-        archives += asyncio.run(_archive_failed(directory / "failed", directory / "installed"))
-        folder = releases.folder(releases.level_of(directory / "stopped-1" / "n1" / "data"))
+        for failure in failed.FAILURES:
+            archives += asyncio.run(_archive_failed(failure, directory / failure.operation, directory / "installed"))
+
+        level = releases.level_of(directory / "stopped-1" / "n1" / "data")
+        archives.append(directory / logs.ARCHIVE)
+        logs.record(archives[-1], releases.Release(level, wheel, directory / "replaying"))
+
+        folder = releases.folder(level)
         folder.mkdir()
         for file in (wheel, *archives):
             shutil.copy(file, folder)
@@ -125,8 +132,8 @@ async def _archive_upgraded(directory: Path, installed: Path) -> list[Path]:
     The cluster is first killed while its stores are converted, then killed after the conversion, and then stopped.
     """
     converting, killed, stopped, backup = map(directory.with_name, (*upgraded.ARCHIVES, upgraded.BACKUP))
-    slow = _customized(installed, directory / "slow", upgraded.SLOW_CONVERSION)
-    prefix = releases.install(releases.wheel(upgraded.FIRST_RELEASE), directory / "first")
+    prefix = _customized(installed, directory / "slow", upgraded.SLOW_CONVERSION)
+    releases.unpack(upgraded.UNCONVERTED, directory / "unconverted")
 
     async def has_progressed() -> bool:
         return any(0 < keys < upgraded.ROWS // 2 - 100 for keys in await upgraded.unconverted_keys(cluster, client))
@@ -136,11 +143,9 @@ async def _archive_upgraded(directory: Path, installed: Path) -> list[Path]:
 
     with configured(directory / "cluster", wrapper=lambda node: prefix) as cluster:
         data = {member.name: member.node.directory / "data" for member in cluster}
-        async with _started(cluster) as client:
-            await upgraded.fill_before_upgrade(client)
-        assert set(cluster.terminate().values()) == {0}
+        for name, target in data.items():
+            (directory / "unconverted" / name).rename(target)
 
-        prefix = slow
         async with _started(cluster) as client:
             await client.finish_upgrade()
             await upgraded.fill_after_upgrade(client)
@@ -160,7 +165,7 @@ async def _archive_upgraded(directory: Path, installed: Path) -> list[Path]:
 
         async with _started(cluster) as client:
             (directory / "backup").mkdir()
-            command = (*prefix, sys.executable, "-m", "ostraka.cli", "--endpoints", ",".join(cluster.endpoints))
+            command = (*prefix, sys.executable, "-m", "ostraka", "--endpoints", ",".join(cluster.endpoints))
             await asyncio.to_thread(output, *command, "backup", "create", str(directory / "backup" / "backup.db"))
             contents = await upgraded.observed(client)
         assert set(cluster.terminate().values()) == {0}
@@ -177,7 +182,7 @@ async def _archive_batched(directory: Path, installed: Path) -> list[Path]:
     prefix = ("env", f"PYTHONPATH={installed}")
 
     async def ostraka(user: str, *arguments: str) -> None:
-        command = (*prefix, f"OSTRAKA_TOKEN={contents['tokens'][user]}", sys.executable, "-m", "ostraka.cli")
+        command = (*prefix, f"OSTRAKA_TOKEN={contents['tokens'][user]}", sys.executable, "-m", "ostraka")
         await asyncio.to_thread(output, *command, "--endpoints", cluster.endpoints[0], *arguments)
 
     with configured(directory / "cluster", size=1, wrapper=lambda node: prefix, etcd=True) as cluster:
@@ -234,20 +239,20 @@ async def _archive_bounded(directory: Path, prefix: tuple[str, ...]) -> list[Pat
     return [killed, stopped]
 
 
-async def _archive_failed(directory: Path, installed: Path) -> list[Path]:
+async def _archive_failed(failure: failed.Failure, directory: Path, installed: Path) -> list[Path]:
     """Return the archives of a node with the contents of `failed.py`: killed, and stopped."""
-    killed, stopped = map(directory.with_name, failed.ARCHIVES)
+    killed, stopped = map(directory.with_name, failure.archives)
     prefix = ("env", f"PYTHONPATH={installed}")
 
     with configured(directory / "cluster", size=1, wrapper=lambda node: prefix) as cluster:
         data = {member.name: member.node.directory / "data" for member in cluster}
         async with _started(cluster) as client:
-            await failed.fill(cluster, client)
+            await failed.fill(failure, cluster, client)
         cluster.kill()
 
         prefix = _customized(installed, directory / "stalled", batched.NO_RESOLUTION)
         async with _started(cluster):
-            failed.stage_failure(cluster)
+            failed.stage_failure(failure, cluster)
             cluster.kill()
         releases.pack(killed, data, {})
 

@@ -1,16 +1,20 @@
-"""The stored releases. `level-N` holds the wheel of feature level N and data directories that it wrote."""
+"""The stored releases. `level-N` holds the data that the release of feature level N wrote."""
 
 from __future__ import annotations
 
 import io
 import json
 import lzma
+import os
 import shutil
 import sqlite3
+import subprocess
+import sys
 import tarfile
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
+from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,24 +23,14 @@ from typing import Any
 import pytest
 
 from tests.e2e.harness import GROUP
-from tests.tiers import quick_and_deep
 
 HERE = Path(__file__).parent
 INSTALLED = HERE.parent.parent / "build" / "releases"
 CONTENTS = "contents.json"
-RELEASED = (4, 9, 10, 11, 12, 13, 14, 15)
+RELEASED = (4, 9, 10, 11, 12, 13, 14, 15, 16)
 """The feature levels that were released."""
-BY_TIER = [
-    RELEASED[-1],
-    pytest.param(RELEASED[0], marks=pytest.mark.deep),
-    *(pytest.param(level, marks=[pytest.mark.deep, pytest.mark.release]) for level in RELEASED[1:-1]),
-]
-"""The same levels as test parameters. The quick tier has the latest release, and CI adds the first."""
-
-
-def since(first: int) -> list[Any]:
-    """Return the levels from `first` on as test parameters. Only the latest release is in the quick tier."""
-    return quick_and_deep(RELEASED[-1:], [level for level in RELEASED[:-1] if level >= first])
+PREVIOUS = RELEASED[-1]
+"""The level of the only release whose wheel is stored, and next to which today's nodes and SDK must work."""
 
 
 def writers(first: int) -> list[Any]:
@@ -56,7 +50,7 @@ def archives(level: int) -> list[Path]:
 
 
 def wheel(level: int) -> Path:
-    """Return the wheel of a release."""
+    """Return the wheel of a release. It is deleted when the next release is stored."""
     (file,) = folder(level).glob("*.whl")
     return file
 
@@ -97,6 +91,33 @@ def install(wheel: Path, directory: Path) -> tuple[str, ...]:
         directory.rmdir()
     directory.symlink_to(shared.resolve(strict=True))
     return ("env", f"PYTHONPATH={directory}")
+
+
+class Release:
+    """A stored release, unpacked into a directory."""
+
+    def __init__(self, level: int, wheel: Path, directory: Path) -> None:
+        self.level = level
+        self.directory = directory
+        self.command_prefix = install(wheel, directory)
+
+    @cached_property
+    def names(self) -> frozenset[str]:
+        """The full names of the protobuf fields and enum values that the release defines."""
+        return frozenset(self._run("schema.py"))
+
+    def replay(self, *logs: Sequence[bytes]) -> Any:
+        """Apply each log to the release's own state machine; see `replay.py`."""
+        output = self._run("replay.py", [[entry.hex() for entry in log] for log in logs])
+        assert output["source"].startswith(str(self.directory))
+        return output["logs"]
+
+    def _run(self, script: str, data: object = None) -> Any:
+        command = [sys.executable, "-P", str(HERE / script)]
+        environment = os.environ | {"PYTHONPATH": str(self.directory)}
+        done = subprocess.run(command, input=json.dumps(data), env=environment, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
 
 
 def pack(archive: Path, directories: Mapping[str, Path], contents: object) -> None:

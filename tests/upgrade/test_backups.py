@@ -10,10 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from ostraka.backup import source
+from ostraka.backup import _source as source
+from ostraka.backup._schema import FORMAT
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import restore
-from ostraka.backup.schema import FORMAT
 from ostraka_server.levels import Level
 from tests.backup.files import append, create, delete, sql, verified_cuts
 from tests.e2e.harness import configured
@@ -121,13 +121,13 @@ def test_a_new_backup_has_the_tables_and_views_of_its_format(tmp_path):
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.ci
-def test_release_0_3_verifies_a_backup_with_confirmations(tmp_path):
+def test_the_previous_release_verifies_todays_backup(release, tmp_path):
     async def back_up(cluster):
         async with cluster.client(timeout=30.0) as client:
             await cluster.until_ready(client)
             await client.put("key", "value")
 
-    path, old = tmp_path / "new.db", releases.install(releases.wheel(Level.BACKUPS), tmp_path / "release")
+    path, old = tmp_path / "new.db", release.command_prefix
     command = sys.executable, "-m", "ostraka"
     with configured(tmp_path / "cluster", size=1) as cluster:
         cluster.start()
@@ -136,7 +136,6 @@ def test_release_0_3_verifies_a_backup_with_confirmations(tmp_path):
     assert sql(path, "select cut from confirmations") == [(1,)]
     verified = subprocess.run([*old, *command, "backup", "verify", path], check=True, capture_output=True, text=True)
     assert "is intact" in verified.stdout
-    assert "confirmed" not in verified.stdout
 
 
 def test_the_documented_queries_return_rows(stored):

@@ -2,16 +2,18 @@
 
 import asyncio
 import re
+from functools import partial
 
 import pytest
 from google.protobuf.json_format import ParseDict
 
 import ostraka
-from ostraka._shared.releases import RELEASES
+from ostraka._protocol.releases import RELEASES
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import PutRequest
-from ostraka_server.levels import HIGHEST, SUPPORTED, Level
+from ostraka_server.levels import HIGHEST, MINIMUM, SUPPORTED, Level
 from tests.e2e.harness import configured, until
+from tests.e2e.scenarios.membership import Operator
 from tests.e2e.scenarios.upgrade import replicas_agree
 from tests.repo.sources import ROOT
 from tests.upgrade import administered, batched, bounded, failed, releases, sharded, upgraded, zoned
@@ -19,7 +21,7 @@ from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, normalized, seen
 
 ARCHIVES = [
-    pytest.param(archive, marks=pytest.mark.ci if level == releases.RELEASED[-1] or "killed-3" in archive.name else ())
+    pytest.param(archive, marks=pytest.mark.ci if level == releases.PREVIOUS or "killed-3" in archive.name else ())
     for level in releases.RELEASED
     for archive in releases.archives(level)
 ]
@@ -31,15 +33,21 @@ ALL_HISTORY = "\n[history]\nage_ms = 0\nrevisions = 0\n"
 def test_every_release_is_stored_and_unreleased_work_shares_one_level():
     assert sorted(releases.HERE.glob("level-*")) == sorted(map(releases.folder, releases.RELEASED))
     assert all(map(releases.archives, releases.RELEASED))
-    assert HIGHEST - releases.RELEASED[-1] <= 1, "store the last release with `python -m tests.upgrade.generate COMMIT`"
+    assert HIGHEST - releases.PREVIOUS <= 1, "store the last release with `python -m tests.upgrade.generate COMMIT`"
 
 
-def test_every_level_has_a_version_and_every_release_has_a_record_and_a_changelog_section():
+def test_only_the_previous_release_has_a_wheel_and_examples_and_peers_must_support_its_level():
+    programs = [*releases.HERE.glob("level-*/*.whl"), *releases.HERE.glob("level-*/examples.zip")]
+    assert [file.parent for file in programs] == [releases.folder(releases.PREVIOUS)] * 2
+    assert MINIMUM == releases.PREVIOUS
+
+
+def test_every_level_has_a_version_and_a_changelog_section_and_the_last_release_has_a_record():
     *earlier, current = RELEASES.values()
     assert list(RELEASES) == sorted({*releases.RELEASED, HIGHEST}) == sorted(SUPPORTED)
     assert ostraka.__version__.startswith(f"{current}.")
     records = sorted(record.name for record in (ROOT / "tests/compatibility/records").iterdir())
-    assert records == [RELEASES[level] for level in releases.RELEASED]
+    assert records == [earlier[-1]]
     sections = re.findall(r"^## (\d+\.\d+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert sections == [current, *reversed(earlier)]
 
@@ -74,10 +82,10 @@ def test_a_directory_opens_with_nothing_lost(archive, tmp_path):
 
 @pytest.mark.e2e
 @pytest.mark.long
-@pytest.mark.parametrize("level", releases.writers(releases.RELEASED[0]))
-def test_a_directory_rolls_back_until_the_upgrade_is_finished(level, tmp_path):
-    contents = releases.unpack(releases.folder(level) / "killed-1.tar.xz", tmp_path / "kept")
-    commands = [(), releases.install(releases.wheel(level), tmp_path / "old")]
+@pytest.mark.ci
+def test_a_directory_rolls_back_until_the_upgrade_is_finished(release, tmp_path):
+    contents = releases.unpack(releases.folder(release.level) / "killed-1.tar.xz", tmp_path / "kept")
+    commands = [(), release.command_prefix]
     with configured(tmp_path / "cluster", size=1, wrapper=lambda node: commands[0], settings=ALL_HISTORY) as cluster:
         (member,) = cluster
         (tmp_path / "kept" / member.name).rename(member.node.directory / "data")
@@ -88,6 +96,27 @@ def test_a_directory_rolls_back_until_the_upgrade_is_finished(level, tmp_path):
             assert set(cluster.terminate().values()) == {0}
             commands.pop(0)
         assert not list(cluster.directory.rglob("*.damaged"))
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+def test_a_majority_of_the_first_release_is_upgraded_and_replaces_its_dead_node(tmp_path):
+    contents = releases.unpack(releases.folder(Level.FIRST) / "killed-3.tar.xz", tmp_path / "kept")
+
+    async def replace_and_finish(cluster):
+        async with cluster.client(timeout=30.0) as client:
+            await cluster.until_ready(client)
+            await Operator(cluster).admit(cluster.join("n4", through=cluster["n1"]), "replace", "n3", "n4")
+            assert await client.finish_upgrade() == HIGHEST
+            await replicas_agree(cluster, client)
+
+    with configured(tmp_path / "cluster", settings=ALL_HISTORY) as cluster:
+        cluster.retire("n3")
+        for member in cluster:
+            (tmp_path / "kept" / member.name).rename(member.node.directory / "data")
+        cluster.start()
+        asyncio.run(replace_and_finish(cluster))
+        _check_rows(cluster["n4"].endpoint, contents)
 
 
 @pytest.mark.e2e
@@ -216,14 +245,23 @@ def test_bounded_counters_and_their_errors_survive(level, archive, tmp_path):
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("archive", failed.ARCHIVES)
-@pytest.mark.parametrize("level", releases.writers(Level.SAVED_FAILURES))
-def test_errors_of_cross_shard_transactions_and_their_staged_parts_survive(level, archive, tmp_path):
-    _verify_before_and_after_upgrade(releases.folder(level) / archive, failed.verify, tmp_path)
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("failure", "level", "archive"),
+    [
+        pytest.param(failure, level, archive, id=f"{level}-{archive}")
+        for failure in failed.FAILURES
+        for level in releases.RELEASED
+        if level >= failure.first_level
+        for archive in failure.archives
+    ],
+)
+def test_errors_of_cross_shard_transactions_and_their_staged_parts_survive(failure, level, archive, tmp_path):
+    _verify_before_and_after_upgrade(releases.folder(level) / archive, partial(failed.verify, failure), tmp_path)
 
 
 def _verify_before_and_after_upgrade(archive, verify_contents, tmp_path):
-    """Start a single node on a stored directory, and check its contents at its own level and at the highest one."""
+    """Start a single node on a stored directory, and check its contents before and after the upgrade is finished."""
     releases.unpack(archive, tmp_path / "kept")
 
     async def verify(cluster):

@@ -1,17 +1,14 @@
-"""`Queue.run` and the calls of 0.5 on a queue that workers of 0.3 and 0.4 share."""
+"""Workers of today's SDK and of the previous release share a queue."""
 
 import asyncio
-import json
 import subprocess
 import sys
 from contextlib import ExitStack
 
 import pytest
 
-from tests.e2e.commands import output
 from tests.e2e.harness import running, until
 from tests.e2e.member import KILL_WITH_PARENT, environment
-from tests.upgrade.conftest import Release
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -19,11 +16,9 @@ HANG_S = 120
 
 WORKER = """
 import asyncio, sys, time, ostraka, ostraka.aio
-from ostraka.errors import OstrakaError
 from ostraka.txn import Increment
 
 endpoints, kind = sys.argv[1:]
-assert hasattr(ostraka.Queue, "run") == (kind in ("threads", "asyncio"))
 
 def effects(job):
     return Increment(f"done/{job.id}"), Increment(f"by/{kind}")
@@ -36,54 +31,16 @@ async def handle_in_task(job):
     await asyncio.sleep(0.02)
     await job.ack(*effects(job))
 
-if kind == "threads":
+if kind.endswith("threads"):
     ostraka.Client(endpoints).queue("work", ttl=2, backoff=(0.1, 0.2)).run(handle, concurrency=2)
-elif kind == "asyncio":
-    asyncio.run(ostraka.aio.Client(endpoints).queue("work", ttl=2).run(handle_in_task, concurrency=2))
 else:
-    queue = ostraka.Client(endpoints).queue("work", ttl=2)
-    while True:
-        try:
-            with queue.take() as job:
-                handle(job)
-        except OstrakaError:
-            pass
-"""
-
-INSPECTING = """
-import json, sys, ostraka
-assert not hasattr(ostraka.Queue, "run")
-with ostraka.Client(sys.argv[1], timeout=60) as client:
-    queue = client.queue("work", max_deliveries=1)
-    with queue.take(timeout=60) as job:
-        print(json.dumps([job.text, job.attempts, [[each.text, each.state, each.error] for each in queue.jobs()]]))
+    asyncio.run(ostraka.aio.Client(endpoints).queue("work", ttl=2).run(handle_in_task, concurrency=2))
 """
 
 
-@pytest.fixture(scope="module")
-def prefixes(tmp_path_factory):
-    """The prefix of the command for each kind of worker."""
-    old = {name: Release(level, tmp_path_factory.mktemp("release")) for name, level in (("0.3", 10), ("0.4", 11))}
-    return {"threads": (), "asyncio": (), **{name: release.command_prefix for name, release in old.items()}}
+def test_workers_of_both_releases_apply_each_job_once_while_leaders_and_workers_are_killed(release, tmp_path):
+    prefixes = {"threads": (), "asyncio": (), "released-threads": release.command_prefix}
 
-
-def test_a_worker_of_0_4_understands_failed_postponed_and_held_jobs(prefixes, tmp_path):
-    async def run():
-        async with running(tmp_path / "cluster", size=1) as cluster, cluster.client(timeout=60.0) as client:
-            queue = client.queue("work", ttl=3600)
-            await queue.put_many(["failed", "held", "postponed"], keys=["a", "b", "c"])
-            await (await queue.take(0)).fail("hopeless")
-            async with queue.take(0):
-                await (await queue.take(0)).postpone(0.1)
-                command = (*prefixes["0.4"], sys.executable, "-P", "-c", INSPECTING, cluster.endpoints[0])
-                printed = await asyncio.to_thread(output, *command)
-            jobs = [["failed", "failed", "hopeless"], ["held", "running", None], ["postponed", "running", None]]
-            assert json.loads(printed) == ["postponed", 1, jobs]
-
-    asyncio.run(run())
-
-
-def test_workers_of_three_releases_apply_each_job_once_while_leaders_and_workers_are_killed(prefixes, tmp_path):
     async def run(stack):
         async with running(tmp_path / "cluster") as cluster, cluster.client(timeout=60.0) as client:
             queue, ids = client.queue("work"), []

@@ -1,4 +1,4 @@
-"""Today's SDK gets the same result from a node of a release as from today's node, or raises NotUpgraded.
+"""Today's SDK gets the same result from a node of the previous release as from today's node.
 
 The read calls are generated from the signatures of the SDK's methods: every parameter alone, and every pair of
 parameters. A new method or parameter fails a test until it has example values here.
@@ -6,6 +6,7 @@ parameters. A new method or parameter fails a test until it has example values h
 
 import asyncio
 import inspect
+import sys
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -13,12 +14,12 @@ from itertools import combinations, product
 
 import pytest
 
-from ostraka import NotUpgraded, OstrakaError, txn
+from ostraka import OstrakaError, txn
+from ostraka._protocol.position import Position
 from ostraka.aio import Client, Scan
-from ostraka.backup import source
-from ostraka.position import Position
+from ostraka.backup import _source as source
 from ostraka.v1.common_pb2 import Position as WirePosition
-from ostraka_server.levels import Level
+from tests.e2e.commands import output
 from tests.e2e.harness import running
 
 KEYS = [f"k/{letter}" for letter in "abcde"]
@@ -32,6 +33,7 @@ OTHER_KEYS = Position.at(PAST, b"x", b"y")
 VALUES = {
     "start": ["k/b"],
     "end": ["k/d"],
+    "after": ["k/b"],
     "prefix": ["k/"],
     "revision": [PAST, 1, 10_000, ONE_PART, TWO_PARTS, OTHER_KEYS],
     "at": [datetime(2001, 1, 1, tzinfo=UTC), lambda: datetime.now(UTC) + timedelta(seconds=30)],
@@ -259,9 +261,9 @@ OTHER_CALLS = {
     "wait_for_change": [],  # It needs the result of one of the methods above.
     "split": [lambda client: done(client.split("k/c"))],
 }
-"""Calls of every other method. The split comes last, so that the reads can be repeated across two shards."""
+"""Calls of most other methods. The split comes last, so that the reads can be repeated across two shards."""
 
-LEVEL_10_CALLS = {
+LATER_CALLS = {
     "increment": lambda client: client.increment("counter", ttl=600),
     "expire": lambda client: client.expire("k/a", 600),
     "ttl": minutes_to_live,
@@ -273,20 +275,14 @@ LEVEL_10_CALLS = {
     "access": lambda client: done(client.access.grant("readers", "read", prefix="k/")),
     "etcd_status": lambda client: done(client.etcd_status()),
     "enable_etcd": lambda client: done(client.enable_etcd("zz/")),
-}
-"""Calls that releases before 0.3 reject. They come last, because the revisions of the two clusters then differ."""
-
-LEVEL_11_CALLS = {
     "set_quota": lambda client: done(client.set_quota("unused/", 1)),
     "quotas": lambda client: done(client.quotas()),
     "remove_quota": lambda client: done(client.remove_quota("unused/")),
     "events": lambda client: done(client.events()),
     "init_cluster": lambda client: done(client.init_cluster()),
+    "prefer_leaders": lambda client: done(client.prefer_leaders([])),
 }
-"""Calls that releases before 0.4 reject."""
-
-LEVEL_13_CALLS = {"prefer_leaders": lambda client: done(client.prefer_leaders([]))}
-"""Calls that releases before 0.6 reject."""
+"""These calls come last, because the revisions of the two clusters then differ."""
 
 BACKUP_CALLS = {
     "held_cut": take_held_cut,
@@ -294,9 +290,7 @@ BACKUP_CALLS = {
     "leases": has_leases,
     "record_backup": lambda client: done(source.record_backup(client)),
 }
-"""The requests of a backup, which releases before 0.3 reject."""
-
-WATCHES = ["watch", "on_change", "cache"]
+"""The requests of a backup."""
 
 NOT_COMPARED = {"status", "close", "balancer", "from_url", "from_env", "typed"}
 """The harness calls the first two on every release. The others send no request of their own."""
@@ -304,34 +298,25 @@ NOT_COMPARED = {"status", "close", "balancer", "from_url", "from_env", "typed"}
 
 def test_every_method_of_the_client_is_compared():
     public = {name for name in dir(Client) if not name.startswith("_")}
-    assert public == {*READS, *OTHER_CALLS, *LEVEL_10_CALLS, *LEVEL_11_CALLS, *LEVEL_13_CALLS, *NOT_COMPARED}
+    assert public == {*READS, *OTHER_CALLS, *LATER_CALLS, *NOT_COMPARED}
 
 
 async def outcome(call, client):
     try:
         result = await call(client)
         return result._in_cluster(0) if isinstance(result, Position) else result  # The two clusters have different ids.
-    except NotUpgraded:
-        return NotUpgraded
     except (OstrakaError, ValueError, TypeError) as error:
         return type(error)
 
 
 async def compare(calls, old, today):
-    """Make each call on both clusters, and return the descriptions of those that the old one rejects."""
-    rejected = []
+    """Check that each call has the same outcome on both clusters."""
     for description, call in calls:
-        theirs = await outcome(call, old)
-        if theirs is NotUpgraded:
-            rejected.append(description)
-            assert await outcome(call, today) is not NotUpgraded, description
-        else:
-            assert theirs == await outcome(call, today), description
-    return rejected
+        assert await outcome(call, old) == await outcome(call, today), description
 
 
 @pytest.mark.e2e
-def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
+def test_a_call_has_the_same_result_on_the_previous_release(release, tmp_path):
     async def run():
         async with AsyncExitStack() as stack:
             clients = []
@@ -342,28 +327,18 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
                 clients.append(await stack.enter_async_context(cluster.client(timeout=20.0)))
             for client, value, key in product(clients, "21", KEYS):
                 await client.put(key, value + key)
-            rejected_reads = await compare(reads(), *clients)
             others = [(name, call) for name, calls in OTHER_CALLS.items() for call in calls]
-            rejected_others = await compare(others, *clients)
-            if release.level >= Level.SHARDS:
-                rejected_reads += await compare(reads(), *clients)
-            for calls in (LEVEL_10_CALLS, BACKUP_CALLS):
-                assert await compare(calls.items(), *clients) == (list(calls) if release.level < 10 else [])
-            lacking = list(LEVEL_11_CALLS) if release.level < Level.RELEASE_0_4 else []
-            assert await compare(LEVEL_11_CALLS.items(), *clients) == lacking
-            lacking = list(LEVEL_13_CALLS) if release.level < Level.RELEASE_0_6 else []
-            assert await compare(LEVEL_13_CALLS.items(), *clients) == lacking
-            async with source.held_cut(clients[0], required=False) as hold:  # This is how `dump` takes its cut.
-                assert hold.cut == await clients[0].position()
-            return rejected_reads, rejected_others
+            for calls in (reads(), others, reads(), LATER_CALLS.items(), BACKUP_CALLS.items()):
+                await compare(calls, *clients)
 
-    rejected_reads, rejected_others = asyncio.run(run())
-    if release.level == Level.FIRST:
-        assert all(str(TWO_PARTS) in each or str(OTHER_KEYS) in each for each in rejected_reads)
-        assert {"lock", "lease", "split", "transact", *WATCHES} <= set(rejected_others)
-    elif release.level == Level.SHARDS:
-        assert rejected_reads == []
-        changes = ["add_node", "replace_node", "remove_nodes", "drain_node", "undrain_node", "move_replica"]
-        assert rejected_others == [*WATCHES, "raise_token_floor", "nodes", *changes, "configure_placement"]
-    else:
-        assert rejected_reads == rejected_others == []
+    asyncio.run(run())
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("workload", ["caller", "every_request"])
+def test_the_workloads_of_the_long_tests_can_be_imported_with_the_previous_sdk(release, workload):
+    module = f"tests.e2e.workloads.{workload}"
+    printed = output(
+        *release.command_prefix, sys.executable, "-c", f"import {module} as it; print(it.ostraka.__file__)"
+    )
+    assert printed.startswith(str(release.directory))

@@ -17,8 +17,8 @@ import pytest
 
 import ostraka
 from ostraka import aio
-from ostraka.transport import link
-from ostraka.transport.http2 import WINDOW_BYTES, Http2
+from ostraka._transport import link
+from ostraka._transport.http2 import WINDOW_BYTES, Http2
 from tests.certificates import create_certs
 from tests.e2e.harness import configured, connection_error, tool, until
 from tests.e2e.member import KILL_WITH_PARENT
@@ -87,7 +87,7 @@ def traffic(monkeypatch):
     return Traffic(monkeypatch)
 
 
-@pytest.fixture(scope="module", params=[None, releases.RELEASED[-1]], ids=["today", "released"])
+@pytest.fixture(scope="module", params=[None, releases.PREVIOUS], ids=["today", "released"])
 def prefix(request, tmp_path_factory):
     """The start of a command that runs a node of each version."""
     if request.param is None:
@@ -101,7 +101,7 @@ def certs(tmp_path_factory):
 
 
 @contextmanager
-def one_node(tmp_path_factory, prefix, *, listen="127.0.0.1", advertise=None, **options):
+def one_node(tmp_path_factory, prefix, *, listen="127.0.0.1", advertise=None, files=None, **options):
     with configured(tmp_path_factory.mktemp("node"), size=1, wrapper=lambda _: prefix, **options) as cluster:
         node, own = cluster["n1"], cluster["n1"].endpoint
         node.endpoint = own.replace("127.0.0.1", listen)
@@ -109,14 +109,20 @@ def one_node(tmp_path_factory, prefix, *, listen="127.0.0.1", advertise=None, **
         addresses = f'listen_client = "{node.endpoint}"\nadvertise_client = "{advertise or node.endpoint}"'
         node.node.config_file.write_text(re.sub("listen_client = .*", addresses, text))
         node.start()
+        asyncio.run(form(cluster, files or {}))
         yield node
 
 
+async def form(cluster, files):
+    async with aio.Client(cluster.endpoints, **files) as client:
+        await cluster.until_ready(client)
+
+
 @pytest.fixture(scope="module")
-def secure(tmp_path_factory, prefix, certs):
+def secure(tmp_path_factory, prefix, certs, files):
     """A node that listens only on IPv6, and requires TLS and a client certificate."""
     settings = f'client_ca = "{certs}/client-ca.crt"'
-    with one_node(tmp_path_factory, prefix, listen="[::1]", certs=certs, settings=settings) as node:
+    with one_node(tmp_path_factory, prefix, listen="[::1]", files=files, certs=certs, settings=settings) as node:
         yield node
 
 

@@ -1,19 +1,23 @@
 """The contents of a stored cluster that was upgraded from 0.3, and has quotas, events and delayed jobs."""
 
-import asyncio
 from hashlib import sha256
 
 import pytest
 from google.protobuf.json_format import MessageToDict
 
 from ostraka import QueueEmpty, QuotaExceeded
+from ostraka_server.levels import Level
 from tests.e2e.harness import until
+from tests.upgrade import releases
 
 CONVERTING = "upgraded-converting.txz"
 ARCHIVES = (CONVERTING, "upgraded-killed.txz", "upgraded-stopped.txz")
 BACKUP = "upgraded-backup.txz"
-FIRST_RELEASE = 10
-"""The feature level of the last release whose stores have the inline layout."""
+UNCONVERTED = releases.folder(Level.MEMBERSHIP) / "unconverted.txz"
+"""The stopped cluster from which each release starts. Release 0.3 wrote it, so its stores have the inline layout.
+
+It has two shards with `ROWS` rows below `orders/`, whose values have many sizes, and one row below `logs/`.
+"""
 
 ROWS = 4000
 QUEUE = "orders/reminders"
@@ -27,15 +31,6 @@ reclaimer.BATCH_BLOCKS_MAX = 1
 reclaimer.PAUSE_S = 3.0
 """
 """A `sitecustomize` module that makes the conversion of a small store take minutes. It changes only the pace."""
-
-
-async def fill_before_upgrade(client):
-    """Write two shards of rows with values of many sizes. Each quota's prefix has some of them."""
-    await client.split("orders/2000")
-    for first in range(0, ROWS, 100):
-        numbers = range(first, first + 100)
-        await asyncio.gather(*(client.put(f"orders/{number:04}", "item " * (number % 23) ** 2) for number in numbers))
-    await client.put("logs/first", "x" * 2000)
 
 
 async def fill_after_upgrade(client):

@@ -34,7 +34,7 @@ async def fill(cluster, client, release):
     await client.put("kept", "first")
     overwritten = (await client.get("kept")).mod_revision
     await client.put("kept", "second")
-    command = (*release, sys.executable, "-m", "ostraka.cli", "--endpoints", cluster.endpoints[0])
+    command = (*release, sys.executable, "-m", "ostraka", "--endpoints", cluster.endpoints[0])
     await asyncio.to_thread(output, *command, "compact", "--all")
 
     with Api(cluster.endpoints[0]) as api:
