@@ -3,35 +3,34 @@
 # ruff: noqa: E402
 from __future__ import annotations
 
-import faulthandler
 import gc
 import signal
 
-from ostraka._shared.init_process import exit_on_sigterm
+from ostraka._util.init_process import exit_on_sigterm
 
 exit_on_sigterm()  # This precedes the other imports, which take most of the startup time.
-faulthandler.register(signal.SIGUSR1, 2)  # The stacks go to standard error until the data directory is open.
+signal.signal(signal.SIGUSR1, lambda *_: None)  # It must not kill a starting node; see `node/stacks.py`.
 gc.disable()  # Imports create almost no garbage, and searching for it would take about 10 % of their time.
 
 import argparse
 import asyncio
 import logging
 import os
-import sqlite3
 import sys
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from ostraka._shared.background import Background
-from ostraka.parsing.paths import literal_reason, path
-from ostraka.tls import CertificateError
+from ostraka._transport.tls import CertificateError
+from ostraka._util.background import Background
+from ostraka._util.parsing.paths import literal_reason, path
 from ostraka_server import logging_setup
-from ostraka_server.api import AddressMissing, PortTaken
+from ostraka_server.api import PortTaken
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.disk.directory.data_directory import DirectoryInaccessible, DirectoryRefused
 from ostraka_server.disk.files_in_use import FilesInUse
-from ostraka_server.disk.log import LogError
-from ostraka_server.disk.store import StoreError, check_sqlite
+from ostraka_server.disk.log import LogCorrupt, LogError, LogRefused
+from ostraka_server.disk.store import DamagedStore, ForeignStore, StoreError, UnknownStore, check_sqlite
 from ostraka_server.file_system import is_disk_full
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.log_handler import NonBlockingHandler
@@ -42,16 +41,28 @@ from ostraka_server.node.memory import available_bytes, usable_bytes
 from ostraka_server.node.node import Node
 from ostraka_server.node.reachability import obstacles
 from ostraka_server.node.rechecks import ConfigFile, Rechecks
-from ostraka_server.node.stacks import dump_stacks_into
+from ostraka_server.node.reloading import Reloader
+from ostraka_server.node.stacks import log_stacks_on_signal
 from ostraka_server.node.surroundings import this_machine
 from ostraka_server.paxos.formation import FormationError
 from ostraka_server.status.forecasts import of_cas_and_clients, of_memory
-from ostraka_server.tls.certificates import Certificates, shared_ca_problem
+from ostraka_server.tls.certificates import Certificates
 
 gc.freeze()
 gc.enable()
 
-SETUP_ERRORS = (CertificateError, DirectoryRefused, FormationError, LogError, PortTaken, StoreError, UnknownLevel)
+PROVEN_BY_DATA = (
+    DamagedStore,
+    DirectoryRefused,
+    ForeignStore,
+    FormationError,
+    LogCorrupt,
+    LogRefused,
+    UnknownLevel,
+    UnknownStore,
+)
+"""The errors by which the node's own data proves that it must not run. Every other state may pass."""
+SETUP_ERRORS = (*PROVEN_BY_DATA, CertificateError, DirectoryInaccessible, LogError, PortTaken, StoreError)
 STANDARD_ERROR = 2
 
 log = logging.getLogger("ostraka.node")
@@ -61,7 +72,7 @@ FAILED = 1
 """The failure may be temporary, so a process manager should start the node again."""
 USAGE = 2
 REFUSED = 4
-"""The node cannot run until its configuration, ports or data directory are corrected."""
+"""The node's own data proves that it must not run, so a restart cannot help."""
 
 
 def run(config: Config, file: ConfigFile | None = None, *, serves_test_kit: bool = False) -> int:
@@ -71,6 +82,7 @@ def run(config: Config, file: ConfigFile | None = None, *, serves_test_kit: bool
     """
     output = NonBlockingHandler(STANDARD_ERROR)
     logging_setup.configure(config.logging.level, config.logging.format, output)
+    log_stacks_on_signal()
     try:
         _run_event_loop(config, file, serves_test_kit)
     except Exception as error:
@@ -78,7 +90,7 @@ def run(config: Config, file: ConfigFile | None = None, *, serves_test_kit: bool
         if failure is None:
             raise
         output.write_line(f"ostraka: {_explain(failure, config)}")
-        return REFUSED if _needs_operator(error) else FAILED
+        return REFUSED if isinstance(error, PROVEN_BY_DATA) else FAILED
     finally:
         output.drain()
     return OK
@@ -100,20 +112,6 @@ def _run_event_loop(config: Config, file: ConfigFile | None, serves_test_kit: bo
 def _expected_failure(error: Exception) -> BaseException | None:
     """Return the error whose message explains why the node has stopped, or None if a traceback is needed."""
     return error if isinstance(error, (*SETUP_ERRORS, OSError)) else _disk_failure(error)
-
-
-def _needs_operator(error: Exception) -> bool:
-    """Return whether a restart cannot help. An address can still appear, and a volume can return or be enlarged."""
-    has_disk_failed = isinstance(error, LogError | StoreError) and _is_io_error(error.__cause__)
-    is_temporary = isinstance(error, AddressMissing | DirectoryInaccessible) or is_disk_full(error) or has_disk_failed
-    return isinstance(error, SETUP_ERRORS) and not is_temporary
-
-
-def _is_io_error(error: BaseException | None) -> bool:
-    """Return whether a file could not be read or written, as opposed to having the wrong contents."""
-    if isinstance(error, sqlite3.Error):
-        return getattr(error, "sqlite_errorname", "").startswith(("SQLITE_IOERR", "SQLITE_READONLY", "SQLITE_CANTOPEN"))
-    return isinstance(error, OSError)
 
 
 def _disk_failure(error: BaseException) -> BaseException | None:
@@ -150,8 +148,6 @@ async def _run(config: Config, file: ConfigFile | None, serves_test_kit: bool) -
     node = Node(config, this_machine(config, certificates, in_use))
     node.gateway.serves_test_kit = serves_test_kit
 
-    dump_stacks_into(config.data_dir)
-
     # This thread is never joined, so that a file system that hangs does not delay the exit.
     rechecks = Rechecks(config, file, in_use, node.surroundings.storage.runner("rechecks"), node.surroundings.clock)
     checks = node.status.monitor.checks
@@ -159,6 +155,8 @@ async def _run(config: Config, file: ConfigFile | None, serves_test_kit: bool) -
     checks.append(partial(of_memory, config.node, usable_bytes(config.limits.memory_bytes)))
     if certificates is not None:
         checks.append(partial(of_cas_and_clients, config.node, certificates, node.surroundings.wall))
+    reloaders = list(_start_reloaders(node, certificates))
+    checks += (reloader.findings for reloader in reloaders)
 
     _tune_garbage_collector()
     tune_allocator()
@@ -176,6 +174,17 @@ async def _run(config: Config, file: ConfigFile | None, serves_test_kit: bool) -
         await node.run(MachinePorts(node, certificates))
     finally:
         await background.cancel()
+        for reloader in reloaders:
+            reloader.close()
+
+
+def _start_reloaders(node: Node, certificates: Certificates | None) -> Iterator[Reloader]:
+    config = node.config
+    clock = node.surroundings.clock
+    if certificates is not None:
+        yield Reloader(config.node, "TLS files", certificates.reload, clock)
+    if config.access.admin_token_file is not None:
+        yield Reloader(config.node, "admin token file", node.guard.admin_token.reload, clock)
 
 
 def _log_configuration_problems(config: Config, certificates: Certificates | None) -> None:
@@ -183,13 +192,8 @@ def _log_configuration_problems(config: Config, certificates: Certificates | Non
     for obstacle in obstacles(config, certificates):
         level = logging.ERROR if obstacle.is_error else logging.WARNING
         log.log(level, "other nodes or clients may be unable to connect", extra=fields(why=obstacle.message))
-    if problem := shared_ca_problem(config.tls):
-        log.warning("the CAs of nodes and clients must differ for access control", extra=fields(why=problem))
     if why := config.etcd_limit_warning:
         log.warning("etcd.request_bytes_max does not take full effect", extra=fields(why=why))
-    for address in config.open_to_others:
-        what = "ANYONE WHO CAN REACH THIS PORT CAN READ AND CHANGE ALL DATA: set tls.cert to enable TLS"
-        log.warning(what, extra=fields(port=str(address)))
 
 
 def _tune_garbage_collector() -> None:

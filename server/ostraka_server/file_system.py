@@ -5,8 +5,23 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
 
 _UNSUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL})
+
+try:
+    import ctypes
+
+    _statx: Callable[..., int] | None = ctypes.CDLL(None).statx
+    _StatxResult = ctypes.c_uint64 * 32
+    """Linux's `struct statx`, which is the same on all architectures. Words 4 and 5 are the inode and the size."""
+except (ImportError, OSError, AttributeError):  # Python may lack ctypes, and the C library may lack statx.
+    _statx = None
+
+_AT_FDCWD = -100
+_STATX_INO_AND_SIZE = 0x300
 
 
 def sync(descriptor: int) -> None:
@@ -51,6 +66,47 @@ def allocate(descriptor: int, size: int) -> None:
         os.posix_fallocate(descriptor, 0, size)
     else:
         os.ftruncate(descriptor, size)
+
+
+def inode_and_size(path: bytes) -> tuple[int, int]:
+    """Return the inode number and the size of a file, without slowing down its next write. Raises OSError.
+
+    `os.stat` also reads the file's times. Since Linux 6.13, that makes the next write record a new time, which costs
+    about half as much as the write and its sync together.
+    """
+    if _statx is not None:
+        result = _StatxResult()
+        if _statx(_AT_FDCWD, path, 0, _STATX_INO_AND_SIZE, result) == 0:
+            return result[4], result[5]
+    status = os.stat(path)
+    return status.st_ino, status.st_size
+
+
+def anonymous_file(size: int) -> int:
+    """Return the descriptor of a new file of `size` zero bytes that needs no directory. On Linux, it is in memory."""
+    if hasattr(os, "memfd_create"):
+        descriptor: int = os.memfd_create("ostraka")
+    else:
+        descriptor, name = tempfile.mkstemp()
+        os.unlink(name)
+    os.ftruncate(descriptor, size)
+    return descriptor
+
+
+def is_mount_point(directory: Path) -> bool:
+    """Return whether a directory is on another mount than its parent. A bind mount has the same device."""
+    return _mount_of(directory) != _mount_of(directory.parent)
+
+
+def _mount_of(directory: Path) -> tuple[int, list[str]]:
+    """Return the device of a directory, and on Linux also the ID of its mount."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        details = Path(f"/proc/self/fdinfo/{descriptor}")
+        lines = details.read_text(encoding="ascii").splitlines() if details.exists() else []
+        return os.fstat(descriptor).st_dev, [line for line in lines if line.startswith("mnt_id:")]
+    finally:
+        os.close(descriptor)
 
 
 def is_disk_full(error: BaseException | None) -> bool:

@@ -4,8 +4,9 @@
 2. Every release executes the levels of all earlier releases.
 3. A shard's level is part of its machine's state. Only an entry of a higher level raises it, and nothing lowers it.
 4. A feature is never proposed below its level. The command table and `calls/request_levels.py` declare the levels.
+5. No entry is proposed below `MINIMUM`. The lower levels only select the rules for replaying and converting old data.
 
-Messages for users name a level's release instead; see `ostraka._shared.releases`. For the rules at apply, see
+Messages for users name a level's release instead; see `ostraka._protocol.releases`. For the rules at apply, see
 "Feature levels" in machine/DESIGN.md.
 """
 
@@ -153,14 +154,23 @@ class Level(IntEnum):
     """A session saves every error of a cross-shard transaction that depends on the value of a key."""
 
     RELEASE_0_9 = 16
-    """The level that all features of release 0.9 share. Each feature adds its own name for it."""
+    """The level that all features of release 0.9 share."""
 
     FAILING_UPDATES = 16
     """A part whose update fails at the stored value needs only read claims, like one whose bounded increment does."""
 
+    RELEASE_0_10 = 17
+    """The level that all features of release 0.10 share. Each feature adds its own name for it."""
+
+    SNAPSHOTS = 17
+    """A logical clock in each shard, by which reads take snapshots of several shards."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)
+
+MINIMUM: Final = Level.RELEASE_0_9
+"""The level of the previous release. Every peer must support it, and every leader raises its group to it."""
 
 REMEDY: Final = (
     f"this release knows feature levels {', '.join(map(str, sorted(SUPPORTED)))}: install a release that supports the "

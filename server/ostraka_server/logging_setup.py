@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Literal
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.log_handler import NonBlockingHandler
 
 Field = str | int | float | bool | None

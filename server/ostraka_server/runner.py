@@ -9,7 +9,7 @@ from math import inf
 from queue import SimpleQueue
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from ostraka.clock import Clock, block_thread, cpu_clock_of, thread_cpu_seconds
+from ostraka._util.clock import Clock, block_thread, cpu_clock_of, thread_cpu_seconds
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from ostraka._shared.row_hash import checksum, combine
+from ostraka._protocol.row_hash import checksum, combine
 from ostraka_server.levels import Level
 
 ReplicaId = int
@@ -171,6 +171,19 @@ def divide(bounds: Bounds, edge: bytes | None, *, descending: bool) -> tuple[Bou
     return (start, edge), (edge, end)
 
 
+class KeyFilter(NamedTuple):
+    """Selects a key if it ends with `suffix`, or if it sorts before `below` without its first `offset` bytes."""
+
+    suffix: bytes
+    offset: int
+    below: bytes
+
+    def select(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return the selected keys, in their order."""
+        suffix, offset, below = self
+        return [key for key in keys if key[offset:] < below or key.endswith(suffix)]
+
+
 class Window(NamedTuple):
     """The first part of a key range that is cheap enough to read in one step."""
 
@@ -185,7 +198,7 @@ class Window(NamedTuple):
 
 
 class RowSum(NamedTuple):
-    """The number of some rows, and their row sum (`ostraka/_shared/row_sum.py`) or row hash."""
+    """The number of some rows, and their row sum (`ostraka/_protocol/row_sum.py`) or row hash."""
 
     keys: int = 0
     total: int = 0

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.access_pb2 import LOCK, PRODUCE, READ, WRITE, Permission
 from ostraka_server.access.rights import Need, recipe_of
 from ostraka_server.access.text import operation_name

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from ostraka.clock import Clock, WallClock
+from ostraka._util.clock import Clock, WallClock
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ADMIN, AccessGrant, User
 from ostraka.v1.exchange_pb2 import Actor
 from ostraka_server.access.credentials import AdminToken, Credentials

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
 
-from ostraka._shared.tokens import ID_BYTES
+from ostraka._protocol.tokens import ID_BYTES
 from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.access_pb2 import (
     ADMIN,
@@ -22,7 +22,7 @@ from ostraka.v1.access_pb2 import (
 )
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rights import Grant
-from ostraka_server.access.sorted_grants import includes_permission, merged, remainders, touching
+from ostraka_server.access.sorted_grants import merged, remainders, touching
 from ostraka_server.access.text import show
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
@@ -158,21 +158,6 @@ class Draft:
         self._clear_grants(_checked_name("role", role.name))
         self._grant(role.name, grants)
         self.etcd_roles[role.name] = role
-
-    @property
-    def has_etcd_accounts(self) -> bool:
-        """Whether any user or role that may have changed belongs to etcd's API."""
-        return any(self.etcd_roles.values()) or any(user and user.from_etcd for user in self.users.values())
-
-    @property
-    def has_password_parameters(self) -> bool:
-        """Whether any user that may have changed has a password hash that records its parameters."""
-        hash_costs = (user.password.n for user in self.users.values() if user is not None)
-        return any(cost != 0 for cost in hash_costs)
-
-    def has_permission(self, permission: pb.Permission.ValueType) -> bool:
-        """Return whether any role that may have changed has this permission."""
-        return any(includes_permission(grants, permission) for grants in self.role_grants.values() if grants)
 
     def _is_etcd_role(self, name: str) -> bool:
         return self.etcd_roles.get(name, self.base.etcd_roles.get(name)) is not None

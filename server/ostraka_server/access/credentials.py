@@ -5,19 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from hmac import compare_digest
-from math import inf
 from pathlib import Path
 
-from ostraka._shared import tokens
-from ostraka.clock import Clock
+from ostraka._protocol import tokens
 from ostraka_server.logging_setup import fields
 
 SCHEME = "bearer "
-
-REREAD_S = 1.0
-"""The admin token file is read at most this often."""
-
-FILE_BYTES_MAX = 4096
 
 log = logging.getLogger("ostraka.access")
 
@@ -26,21 +19,26 @@ class Credentials:
     """The credentials of one RPC or HTTP request. A token is hashed immediately, and its text is not kept.
 
     `authorization` has the values of all `authorization` headers. `certificate_names` are the names in a verified
-    client certificate. `is_private` says whether the connection uses TLS or comes from a loopback address. `peer` is
-    the client's address as `host:port`, without a host if that is unknown.
+    client certificate, and `has_certificate` says whether there is one. `is_local` says whether the connection comes
+    from a loopback address, and `is_private` whether it does or uses TLS. `peer` is the client's address as
+    `host:port`, without a host if that is unknown.
     """
 
-    __slots__ = ("certificate_names", "flaw", "is_private", "peer", "token_hash")
+    __slots__ = ("certificate_names", "flaw", "has_certificate", "is_local", "is_private", "peer", "token_hash")
 
     def __init__(
         self,
         authorization: Sequence[str] = (),
         certificate_names: Sequence[str] = (),
         *,
+        has_certificate: bool = False,
+        is_local: bool = False,
         is_private: bool = False,
         peer: str = "",
     ) -> None:
         self.peer = peer
+        self.has_certificate = has_certificate
+        self.is_local = is_local
         self.is_private = is_private
         self.certificate_names = () if authorization else certificate_names
         """It is empty if there is an `authorization` header, so that a bad token never falls back to a certificate."""
@@ -70,42 +68,36 @@ class Credentials:
 class AdminToken:
     """The token in the file `access.admin_token_file`, which may be created, changed or removed at any time."""
 
-    def __init__(self, path: Path | None, clock: Clock) -> None:
+    def __init__(self, path: Path | None) -> None:
+        """Read the file. This blocks the calling thread."""
         self._path = path
-        self._clock = clock
-        self._read_at = -inf
         self._hash = b""
         self.problem = ""
         """Why the file was ignored when it was last read, or an empty string."""
+        self.reload()
 
     def matches(self, token_hash: bytes) -> bool:
-        """Return whether the file holds the token with this hash."""
-        return self.exists and compare_digest(self._hash, token_hash)
+        """Return whether the file held the token with this hash when it was last read."""
+        own_hash = self._hash  # Another thread replaces it.
+        return bool(own_hash) and compare_digest(own_hash, token_hash)
 
     @property
     def exists(self) -> bool:
-        """Whether the file holds a token. This reads the file again if `REREAD_S` has passed."""
-        if self._path is None:
-            return False
-        now = self._clock.now()
-        if now >= self._read_at + REREAD_S:
-            self._read_at = now
-            self._read(self._path)
+        """Whether the file held a token when it was last read."""
         return bool(self._hash)
 
-    def _read(self, path: Path) -> None:
-        self._hash = b""
+    def reload(self) -> None:
+        """Read the file again. This blocks the calling thread."""
+        path = self._path
+        if path is None:
+            return
+
         problem = ""
         try:
-            with path.open("rb") as file:
-                token = file.read(FILE_BYTES_MAX).decode("latin-1").strip()
-        except OSError as error:
-            problem = error.strerror or "it cannot be read"
-        else:
-            if tokens.is_well_formed(token):
-                self._hash = tokens.hash_of(token)
-            else:
-                problem = "it does not hold a token: write the output of `openssl rand -hex 32` to it"
+            self._hash = tokens.hash_of(tokens.read(path))
+        except ValueError as error:
+            self._hash = b""
+            problem = str(error)
         if problem and problem != self.problem:
             log.warning("ignoring access.admin_token_file", extra=fields(path=str(path), why=problem))
         self.problem = problem

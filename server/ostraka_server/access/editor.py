@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from ostraka._shared.tokens import ID_BYTES
-from ostraka.clock import Clock, WallClock
+from ostraka._protocol.tokens import ID_BYTES
+from ostraka._util.clock import Clock, WallClock
 from ostraka.v1 import access_pb2 as pb
-from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON
+from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka.v1.common_pb2 import ChangeAuthor, KeyValue
 from ostraka_server.access import etcd_accounts
 from ostraka_server.access.changes import ChangeError, Draft, rejected
@@ -25,11 +25,9 @@ from ostraka_server.access.policy import Policy
 from ostraka_server.access.source import CHECK_INTERVAL_S, Confirmations, PolicySource
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
-from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.config import Config
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse, PolicyHead, PolicyPage
 
@@ -47,7 +45,6 @@ REPAIR_TIMEOUT_S: Final = 5.0
 ETCD_BYTES_MAX: Final = POLICY_BYTES_MAX * 7 // 8
 """The size up to which etcd's API may grow the policy. The rest lets admins create tokens in any case."""
 
-ETCD_ACCOUNTS: Final = "managing users and roles through etcd's API"
 
 _MALFORMED_BACKUP: Final = "the access policy in the backup is incomplete or malformed: use another backup"
 
@@ -86,13 +83,11 @@ class PolicyEditor:
         config: Config,
         source: PolicySource,
         system: HostedGroup,
-        upgrade: Upgrade,
         clock: Clock,
         wall: WallClock,
     ) -> None:
         self._source = source
         self._system = system
-        self._upgrade = upgrade
         self._store = SystemStore(system.group)
         self._clock = clock
         self._wall = wall
@@ -204,12 +199,6 @@ class PolicyEditor:
                 )
             )
 
-    def check_level(self, what: str, level: Level = Level.ACCESS) -> None:
-        """Reject a request before it could be forwarded to a leader whose release does not have its RPC."""
-        system = self._system.group
-        if system.has_state and system.machine.level < level:
-            raise RequestFailed(self._upgrade.rejection(what, level))
-
     async def _await_confirmations(self, version: int, deadline: float) -> Confirmations:
         return await self._source.await_confirmations(version, min(deadline, self._clock.now() + CONFIRM_S_MAX))
 
@@ -279,27 +268,12 @@ class PolicyEditor:
 
         new, pages = await self._source.in_thread(prepare)
         self._check_mode(stored.policy.mode, new.policy.mode)
-        self._check_features(draft)
         if new is not stored or restore is not None:
             new_head = None if new is stored else new.head
             await self._write(new_head, pages, revision, deadline, restore=restore)
         return new.policy.version
 
-    def _check_features(self, draft: Draft) -> None:
-        """Reject what needs a higher feature level. This covers every kind of change, including a restore."""
-        if draft.has_etcd_accounts:
-            self.check_level(ETCD_ACCOUNTS, Level.ETCD_ACCOUNTS)
-        for permission in (pb.PRODUCE, pb.BACKUP):
-            if draft.has_permission(permission):
-                self.check_level(f"the permission {pb.Permission.Name(permission).lower()}", Level.RELEASE_0_5)
-        if draft.has_password_parameters:
-            self.check_level("a password hash with a higher cost", Level.PASSWORD_PARAMETERS)
-
     def _check_mode(self, before: pb.AccessMode.ValueType, after: pb.AccessMode.ValueType) -> None:
-        leaves_off = before == ACCESS_OFF and after != ACCESS_OFF
-        if leaves_off and not self._upgrade.is_complete(Level.ACCESS):
-            raise RequestFailed(self._upgrade.rejection("access control", Level.ACCESS))
-
         turns_on = before != ACCESS_ON and after == ACCESS_ON
         exposures = self._source.exposures() if turns_on else []
         if exposures:

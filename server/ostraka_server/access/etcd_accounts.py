@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from ostraka.transport import Method
+from ostraka._transport import Method
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, READ, WRITE, AccessGrant, PolicyChange, User
 from ostraka_server.access.changes import ChangeError, Draft, rejected
 from ostraka_server.access.policy import ETCD_ROOT, Policy

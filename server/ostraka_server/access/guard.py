@@ -3,8 +3,9 @@
 A node whose policy is unknown or too *stale* rejects clients in every mode (`PolicySource.rejection`). A node is *in
 doubt* if it may have missed a change to mode `on`, and then rejects only what that mode denies (`PolicySource.doubt`).
 
-Otherwise the mode decides. Mode `off` checks nothing, `audit` records the requests that would be denied, and `on` also
-rejects them and applies the limits. A check returns the error for the client, or None if the request may proceed.
+Otherwise the mode decides. Mode `off` only keeps out strangers (`strangers.py`), `audit` also records the requests that
+would be denied, and `on` rejects those and applies the limits. A check returns the error for the client, or None if the
+request may proceed.
 
 Each RPC has one `ClientCaller`, which is used in this order:
 
@@ -39,8 +40,8 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from ostraka.clock import Clock, WallClock
-from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ADMIN, BACKUP, User
+from ostraka._util.clock import Clock, WallClock
+from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ADMIN, BACKUP, READ, User
 from ostraka.v1.exchange_pb2 import Actor, Reply
 from ostraka_server.access import denials
 from ostraka_server.access.audit import AuditLog
@@ -55,6 +56,7 @@ from ostraka_server.access.rechecks import Rechecks
 from ostraka_server.access.reservations import restrict
 from ostraka_server.access.rights import Need, Rights
 from ostraka_server.access.source import PolicySource
+from ostraka_server.access.strangers import ANYONE, Admission
 from ostraka_server.access.text import show
 from ostraka_server.activity.observer import Observer
 from ostraka_server.activity.records import Outcome
@@ -71,6 +73,13 @@ PUSH_BACK_S: Final = 0.01
 
 _BEFORE_FORMATION: Final = frozenset(f"/ostraka.v1.Cluster/{name}" for name in ("Init", "Status", "Members"))
 """The RPCs that a node serves before it has any policy. They form a cluster, or show why the node is not in one."""
+
+_INIT: Final = "/ostraka.v1.Cluster/Init"
+
+_WITHOUT_USERS: Final = (
+    "the node has not loaded a cluster's users, so it accepts only the token in its access.admin_token_file: if it "
+    "stays in that state and has had data, check its data directory and its volume"
+)
 
 _RECOVERY: Final = frozenset({"/ostraka.v1.Recovery/Recover", "/ostraka.v1.Recovery/Inspect"})
 """The RPCs for admins that stay open on a node that may have missed the change to mode `on`. They return no data."""
@@ -103,10 +112,12 @@ class Guard:
         admin_token_file: Path | None = None,
         audiences: Mapping[str, Audience] = METHODS,
         *,
+        admission: Admission = ANYONE,
         etcd_root_is_admin: bool = False,
         observer: Observer | None = None,
     ) -> None:
         """Create the guard. It denies every RPC whose path is not in `audiences`."""
+        self.admission = admission
         self.audiences = audiences
         self.etcd_root_is_admin = etcd_root_is_admin
         self.source = source
@@ -115,7 +126,7 @@ class Guard:
         self.wall = wall
         self.observer = observer or Observer(clock)
         """Counts the RPCs and the messages of streams that are not commands."""
-        self.admin_token = AdminToken(admin_token_file, clock)
+        self.admin_token = AdminToken(admin_token_file)
         self.passwords = Passwords(lambda work: source.in_thread(work, "passwords"))
         self.authenticator = Authenticator(
             source.policy, self.admin_token, self.passwords, clock, wall, etcd_root_is_admin=etcd_root_is_admin
@@ -298,7 +309,7 @@ class ClientCaller(Caller):
             return self._identity
 
         self._policy = policy
-        authentication = self._guard.authenticator.authenticate(self._read_credentials(), policy, self._is_etcd_rpc)
+        authentication = self._authenticate()
         identity = authentication.identity
         if self._is_open_stream or self._watches:
             self._move_usage(self._identity, identity)
@@ -320,6 +331,46 @@ class ClientCaller(Caller):
             new.usage.streams += streams
             new.usage.watches += self._watches
 
+    # Strangers
+
+    @property
+    def needs_token(self) -> bool:
+        """Whether this node rejects the caller's RPCs in every mode unless they have a token."""
+        admission = self._guard.admission
+        return admission.checks_rpcs and not admission.admits(self._read_credentials())
+
+    @property
+    def is_stranger(self) -> bool:
+        """Whether the caller identifies no user, and the node would not serve it for its connection alone."""
+        credentials = self._read_credentials()
+        if self._source.policy.mode == ACCESS_ON:
+            is_admitted = credentials.has_certificate
+        else:
+            is_admitted = self._guard.admission.admits(credentials)
+        return not is_admitted and self._authenticate().identity is None
+
+    def rejection_if_stranger(self, operation: str) -> Reply | None:
+        """Return the error for a stranger, unless the mode is `on`, whose own checks reject it."""
+        source = self._source
+        if source.policy.mode == ACCESS_ON or not self.is_stranger:
+            return None
+
+        outdated = source.rejection or source.doubt
+        if outdated is not None and self.token_hash:
+            return outdated  # The token may be newer than this node's policy.
+        if self.token_hash and not source.cluster and operation != _INIT:
+            return Condition.LOADING.reply(_WITHOUT_USERS)  # The client tries another node.
+
+        credentials = self._read_credentials()
+        has_token = credentials.token_hash or credentials.flaw
+        why = self._guard.admission.explain(self._authenticate().problem if has_token else "")
+        self._guard.audit.unauthenticated(self.peer, operation, why, enforced=True)
+        return Condition.UNAUTHENTICATED.reply(why, cluster=source.cluster)
+
+    def _authenticate(self) -> Authentication:
+        """Check the credentials against the current policy, without adopting the identity and its limits."""
+        return self._guard.authenticator.authenticate(self._read_credentials(), self._source.policy, self._is_etcd_rpc)
+
     # RPCs
 
     def open(self, method: str, *, is_stream: bool = False) -> Reply | None:
@@ -327,6 +378,10 @@ class ClientCaller(Caller):
         source = self._source
         self._is_etcd_rpc = method in ETCD_METHODS
         self._method = method
+        if self._guard.admission.checks_rpcs and self._guard.audiences.get(method) is not Audience.ANYONE:
+            rejection = self.rejection_if_stranger(method)
+            if rejection is not None:
+                return rejection
         if not source.policy.mode and source.rejection is None and source.doubt is None:
             self._is_open_stream = is_stream  # `_identify` charges the stream if the mode changes later.
             return None
@@ -519,6 +574,15 @@ class ClientCaller(Caller):
             return self._rejection_if_in_doubt(needs)
         return self._authorize(gate_result, operation, needs) if isinstance(gate_result, Identity) else gate_result
 
+    def readable(self, start: bytes, end: bytes) -> Sequence[tuple[bytes, bytes]]:
+        is_enforced = self._source.policy.mode == ACCESS_ON
+        if not is_enforced or self.rights.allows(Need(READ, start, end or None)):
+            return ((start, end),)
+
+        grants = (grant for grant in self.rights.grants() if grant.permission == READ)
+        overlaps = ((max(start, grant.start), min(end or grant.end, grant.end or end)) for grant in grants)
+        return [(first, last) for first, last in overlaps if not last or first < last]
+
     def ended(self, call: Call, reply: Reply) -> None:
         if call.is_long_poll:
             self._guard.rechecks.discard(call)
@@ -692,7 +756,9 @@ class ClientCaller(Caller):
             enforced=enforced,
             user=self._authentication.expired_user,
         )
-        return Condition.UNAUTHENTICATED.reply(self._authentication.problem) if enforced else None
+        if not enforced:
+            return None
+        return Condition.UNAUTHENTICATED.reply(self._authentication.problem, cluster=self._source.cluster)
 
     def _deny(self, identity: Identity, operation: str, need: Need | None) -> Reply | None:
         enforced = self._source.policy.mode == ACCESS_ON

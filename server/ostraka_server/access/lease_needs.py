@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from ostraka._shared.background import Background
-from ostraka._shared.key_ranges import SMALLEST_KEY
-from ostraka.clock import Clock
+from ostraka._protocol.key_ranges import SMALLEST_KEY
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock
 from ostraka.v1.access_pb2 import LOCK, WRITE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import LeaseKeysRequest, RenewRequest

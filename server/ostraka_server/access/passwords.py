@@ -12,11 +12,10 @@ from hashlib import scrypt
 from hmac import compare_digest, digest
 from typing import Final
 
-from ostraka._shared import tokens
+from ostraka._protocol import tokens
 from ostraka.v1.access_pb2 import Password
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
-from ostraka_server.levels import Level
 
 PASSWORD_BYTES_MAX: Final = 1024
 
@@ -64,16 +63,12 @@ class Passwords:
         self._new_passwords = _LoginQueue()
         self._waiting = 0
 
-    async def hash(self, password: str, level: int) -> Password:
-        """Return the stored form of a new password for a system group of this feature level. Raises RequestFailed."""
+    async def hash(self, password: str) -> Password:
+        """Return the stored form of a new password. Raises RequestFailed."""
         if len(password.encode()) > PASSWORD_BYTES_MAX:
             raise RequestFailed(errors.invalid(f"a password must have at most {PASSWORD_BYTES_MAX} bytes"))
-        stored = Password(salt=secrets.token_bytes(SALT_BYTES))
         # An older hash records no parameters. A login never replaces it, because that would end the user's tokens.
-        if level >= Level.PASSWORD_PARAMETERS:
-            stored.n = COST
-            stored.r = BLOCK_SIZE
-            stored.p = PASSES
+        stored = Password(salt=secrets.token_bytes(SALT_BYTES), n=COST, r=BLOCK_SIZE, p=PASSES)
 
         await self._until_idle(self._new_passwords)
         key = await self._derive(self._new_passwords, partial(_key_of, password, stored))

@@ -57,7 +57,7 @@ _SERVICES: Mapping[str, Mapping[Audience, str]] = {
     "ostraka.v1.Lock": {
         Audience.PER_COMMAND: "Acquire Release Verify Describe List Observe Proclaim Write RaiseTokenFloor"
     },
-    "ostraka.v1.Queue": {Audience.PER_COMMAND: "Put Take Renew Acknowledge Release"},  # See `queues.py`.
+    "ostraka.v1.Queue": {Audience.PER_COMMAND: "Put PutFenced Take Renew Acknowledge Release"},  # See `queues.py`.
     "ostraka.v1.Reservations": {Audience.PER_COMMAND: "Reserve Renew Release"},
     "ostraka.v1.Session": {Audience.PER_COMMAND: "Register Close"},
     # etcd's API. Its methods that only return UNIMPLEMENTED are open to all users.
@@ -147,6 +147,10 @@ def _batch(spec: CommandSpec[Any], request: BatchRequest) -> Iterator[Need | Non
     return (need for command in request.commands for need in needs_of(*request_in(command)))
 
 
+def _any_user(spec: CommandSpec[Any], request: Any) -> Iterable[Need]:
+    return ()
+
+
 def _admin(spec: CommandSpec[Any], request: Any) -> Iterable[Need]:
     return (Need(ADMIN),)
 
@@ -164,13 +168,14 @@ _RULES: Mapping[Rule, str] = {
     "renew_reservation release_reservation "
     "register close grant create_lease renew revoke leases lease_keys acquire proclaim wait locks",
     _unless_position: "range txn",
+    _any_user: "snapshot",  # Like a position, it has only revisions, and keys that the user may read.
     _release: "release",
     _reserve: "reserve",
     _batch: "batch",
     _backup: "hold describe_shard export_leases",
     _admin: "age_leases compact pin token_floor "
     "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset",
-    _nodes_only: "stage commit resolve outcome forget",
+    _nodes_only: "stage commit resolve outcome forget cut",
 }
 
 COMMANDS: Mapping[str, Rule] = {name: rule for rule, names in _RULES.items() for name in names.split()}

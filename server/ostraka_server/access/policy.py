@@ -8,7 +8,7 @@ from functools import cached_property
 from hmac import compare_digest
 from typing import Final, NamedTuple, TypeVar
 
-from ostraka._shared.tokens import ID_BYTES
+from ostraka._protocol.tokens import ID_BYTES
 from ostraka.v1.access_pb2 import ACCESS_OFF, AccessMode, Token, User
 from ostraka_server.access.rights import Grant, Rights
 from ostraka_server.wire.policy_pb2 import EtcdRole

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from ostraka._shared.recipe_keys import QUEUES, escaped
+from ostraka._protocol.recipe_keys import QUEUES, escaped
 from ostraka.v1.access_pb2 import PRODUCE, READ, WRITE
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest
+from ostraka.v1.lock_pb2 import FencedRequest
 from ostraka_server.access.permissions import needs_of
 from ostraka_server.access.rights import Need, Rights, recipe_of
 from ostraka_server.commands import table
@@ -34,11 +35,11 @@ def needs_to_record(spec: CommandSpec[Any], request: Any, rights: Rights, *, enf
     """Yield the denials for the audit log: the first permission that each operation of a request lacks.
 
     The operations with which a producer's SDK adds a job are omitted. The SDK first tries to write the queue's keys,
-    and calls `Put` if that is denied, so its user has done nothing wrong. Deciding this on the node also covers the SDK
-    of 0.5, and costs other users no request.
+    and calls `Put` if that is denied, so its user has done nothing wrong. Deciding this on the node costs other users
+    no request.
 
-    A fenced or transactional put is denied at the same step, but cannot use `Put`. The SDK then sends a transaction
-    without effect, whose denial is recorded. The SDK of 0.5 does not send it.
+    A transactional put is denied at the same step, but cannot use `Put`. The SDK then sends a transaction
+    without effect, whose denial is recorded.
     """
     for kind, operation in _operations(spec, request):
         for need in needs_of(kind, operation):
@@ -70,7 +71,7 @@ def _is_step_of_put(spec: CommandSpec[Any], request: Any, prefix: bytes, *, enfo
     if enforced:  # One of the steps above comes first, so the others are reached only in mode `audit`.
         return False
 
-    places = prefix + b"jobs/", prefix + b"later/", markers
+    places = prefix + b"jobs/", prefix + b"later/", prefix + b"errors/", markers
     if spec is not table.TXN:
         return spec is table.PUT and bool(request.key.startswith(places))
 
@@ -83,9 +84,13 @@ def _is_step_of_put(spec: CommandSpec[Any], request: Any, prefix: bytes, *, enfo
 
 
 def _operations(spec: CommandSpec[Any], request: Any) -> Iterator[table.Request]:
-    """Yield the members of a batch, or the request itself."""
+    """Yield the members of a batch, the fences and the write of a fenced request, or the request itself."""
     if spec is table.BATCH:
-        yield from map(table.request_in, request.commands)
+        for command in request.commands:
+            yield from _operations(*table.request_in(command))
+    elif spec is table.FENCED:
+        yield spec, FencedRequest(fences=request.fences)
+        yield table.request_in(request)
     elif spec is table.GETS:
         yield from ((table.GET, GetRequest(key=key)) for key in request.keys)
     elif spec is table.PUTS:

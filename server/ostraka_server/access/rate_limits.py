@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import ceil
 from typing import Any
 
-from ostraka._shared.priorities import Priority, contains
+from ostraka._protocol.priorities import Priority, contains
 from ostraka.v1.access_pb2 import UserLimits
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.permissions import position_read

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from ostraka.clock import Clock, Timer, WallClock
+from ostraka._util.clock import Clock, Timer, WallClock
 from ostraka_server.access.policy import Policy
 
 EXPIRY_CHECK_S: Final = 1.0

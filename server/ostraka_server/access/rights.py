@@ -9,7 +9,7 @@ from operator import itemgetter
 from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from ostraka._shared.recipe_keys import KINDS
+from ostraka._protocol.recipe_keys import KINDS
 from ostraka.v1.access_pb2 import ADMIN, BACKUP, MONITOR, READ, AccessGrant, Permission
 
 _RECIPE = re.compile(rb"_recipes/(" + b"|".join(KINDS) + rb")/((?:[^%/]|%25|%2F)+)/")

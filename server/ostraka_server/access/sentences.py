@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from ostraka._shared.phrases import counted, duration
-from ostraka._shared.tokens import ID_BYTES
+from ostraka._protocol.tokens import ID_BYTES
+from ostraka._util.phrases import counted, duration
 from ostraka.v1 import access_pb2 as pb
 from ostraka_server.access.rights import Need
 from ostraka_server.access.text import show

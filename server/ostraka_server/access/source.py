@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from math import ceil, inf
 from typing import NamedTuple, TypeVar
 
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock, Timer
+from ostraka._util.clock import Clock, Timer
+from ostraka._util.waiting import within
 from ostraka.v1.access_pb2 import AccessMode
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.freshness import IN_DOUBT, Freshness, Stamp
@@ -22,7 +22,6 @@ from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.membership.roster import Roster
@@ -88,14 +87,16 @@ class PolicySource:
         self.stored = StoredPolicy()
         self.policy = self.stored.policy
         """The enforced policy. Each change replaces it with a new object."""
+        self.cluster = 0
+        """The ID of the cluster whose policy this is, or 0 before `open`."""
         self.rejection: Reply | None = None
         """The error for clients while the policy is unknown or too stale. It applies whatever `policy.mode` is."""
         self.doubt: Reply | None = None
         """Set while the node may have missed a change to mode `on`: the error for requests that this mode denies."""
         self.listeners: list[Callable[[], object]] = []
         """Called after `policy` has been replaced, and when `rejection` or `doubt` has changed."""
-        self.exposure: Callable[[], str] = cache(partial(exposure_of, config))
-        """Returns why access control could be bypassed or overheard at this node, or ""."""
+        self.exposure = exposure_of(config)
+        """Why access control could be bypassed or overheard at this node, or ""."""
         self._roster = roster
         self._peers = peers
         self._links = links
@@ -142,10 +143,11 @@ class PolicySource:
         """Whether the local replica had the newest known version when it was last read."""
         return self._replica_version >= self.newest.version
 
-    async def open(self, system: HostedGroup) -> None:
+    async def open(self, system: HostedGroup, cluster: int) -> None:
         """Read the policy from the node's replica of the system group."""
         self._system = system
         await self.load()
+        self.cluster = cluster
         self._update_staleness()
 
     async def run(self) -> None:
@@ -225,15 +227,12 @@ class PolicySource:
     def _is_enforced(self, version: int) -> bool:
         """Return whether a version is confirmed widely enough that every other node learns of it or becomes stale.
 
-        That needs a majority of the system group's voters. A node of release 0.3 relies on a majority of all nodes.
+        That needs a majority of the system group's voters.
         """
         assert self._system is not None
         admitted = self._roster.directory.admitted
         confirmed = {node.system_replica for node in admitted if self._has_confirmed(node, version)}
         voters = self._freshness.contact.configuration.voters
-        has_majority_of_nodes = 2 * len(confirmed) > len(admitted)
-        if self._system.group.machine.level < Level.VOTER_FRESHNESS and not has_majority_of_nodes:
-            return False
         return 2 * len(confirmed.intersection(voters)) > len(voters)
 
     def is_awaited(self, version: int) -> bool:
@@ -242,7 +241,7 @@ class PolicySource:
 
     def exposures(self) -> list[str]:
         """Return why access control could be bypassed or overheard, for this node and those that it has heard."""
-        by_node = {**self._exposures, self._roster.own.id: self.exposure()}
+        by_node = {**self._exposures, self._roster.own.id: self.exposure}
         exposed_nodes = [node for node in self._roster.directory.admitted if by_node.get(node.id)]
         return [f"on node {node.name}, {by_node[node.id]}" for node in exposed_nodes]
 
@@ -295,7 +294,7 @@ class PolicySource:
             if age_s < inf:
                 message.access.contact_age_ms = ceil(age_s * 1000)
         if isinstance(message, Hello):
-            message.access_exposure = self.exposure()
+            message.access_exposure = self.exposure
 
     def receive(self, node: NodeRecord, message: Hello | Report) -> None:
         """Learn from a message of an admitted node."""
@@ -327,7 +326,7 @@ class PolicySource:
         if notice.serving:
             self._latest_leadership = max(self._latest_leadership, _Leadership(notice.epoch, notice.round))
 
-        epoch = state.epoch or notice.epoch  # A node without a policy, or of release 0.3, sends only the notice.
+        epoch = state.epoch or notice.epoch  # A node without a policy sends only the notice.
         if epoch:
             contact.hear(node.system_replica, epoch, now)
         if state.HasField("contact_age_ms"):
@@ -432,7 +431,7 @@ class PolicySource:
 
 def exposure_of(config: Config) -> str:
     """Return why access control could be bypassed or overheard at a node with these settings, or ""."""
-    exposed = [str(address) for address in config.client_ports if address in config.open_to_others]
+    exposed = [] if config.tls.cert else [str(address) for address in config.remote_client_ports]
     if exposed:
         return (
             f"clients would send their tokens to {', '.join(exposed)} without TLS: set tls.cert, tls.key and tls.ca, "

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from ostraka._shared.recipe_keys import ROOT, is_holder_key
-from ostraka.clock import Clock, Timer
+from ostraka._protocol.recipe_keys import ROOT, is_holder_key
+from ostraka._util.clock import Clock, Timer
 from ostraka_server.activity.records import KEY_BYTES_MAX, Write
 
 LARGE_DELETE_KEYS: Final = 1000

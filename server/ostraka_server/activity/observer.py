@@ -8,8 +8,8 @@ from typing import Any, Final, Protocol
 
 from google.protobuf.message import DecodeError
 
-from ostraka._shared.recipe_keys import KINDS, ROOT, escaped
-from ostraka.clock import Clock
+from ostraka._protocol.recipe_keys import KINDS, ROOT, escaped
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.activity.deletions import Deletion, Deletions, data_deletes
 from ostraka_server.activity.records import KEY_BYTES_MAX, Author, Outcome, Write, deleted_keys, records_of, writes_of

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from heapq import heappush, heappushpop, nlargest
 from typing import Final, NamedTuple
 
-from ostraka._shared.top import TABLES
+from ostraka._protocol.top import TABLES
 from ostraka.v1.top_pb2 import TopRates, TopRequest, TopResponse, TopRow
 from ostraka_server.activity.records import Outcome, printable
 from ostraka_server.activity.sampler import WINDOW_S, Sample

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from enum import StrEnum, auto
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
+from ostraka._util.parsing.text import CONTROL_CLASS
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import GetRequest, OperationResponse, PutRequest, TxnResponse
@@ -149,9 +151,9 @@ def deleted_keys(reply: Reply) -> int:
 
 
 def printable(data: bytes) -> str:
-    """Return `data` as one line of text, escaping unprintable characters and invalid UTF-8."""
+    """Return `data` as one line of text, escaping control characters and invalid UTF-8."""
     text = data.decode(errors="backslashreplace")
-    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+    return re.sub(CONTROL_CLASS, lambda control: control[0].encode("unicode_escape").decode(), text)
 
 
 def _deleted_by(response: TxnResponse) -> int:

@@ -8,15 +8,14 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from ostraka._shared.etcd_prefix import PREFIX_KEY
-from ostraka._shared.tokens import ID_BYTES
-from ostraka.transport import ENABLE_ETCD
+from ostraka._protocol.etcd_prefix import PREFIX_KEY
+from ostraka._protocol.tokens import ID_BYTES
+from ostraka._transport import ENABLE_ETCD
 from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.cluster_pb2 import EnableEtcdRequest
 from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest, RestoreSettingsResponse
 from ostraka_server.access import denials, sentences
-from ostraka_server.access.editor import ETCD_ACCOUNTS, PolicyEditor
 from ostraka_server.access.explain import explain
 from ostraka_server.access.guard import client_caller
 from ostraka_server.access.policy import Policy
@@ -29,7 +28,6 @@ from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.backups import SETTINGS_PREFIX
 from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.levels import Level
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest
 
 EXPLAIN_OTHER = "Explain for another user"
@@ -81,13 +79,12 @@ def route_change(rpc: AdminRpc[pb.ChangePolicyRequest]) -> int:
 
     Only the node that the client has called knows the author, so this precedes forwarding.
     """
-    editor = _editor(rpc)
+    _check_serving(rpc)
     _set_author(rpc.request)
     # The record comes first, because the change may remove its author, and is committed even if the RPC ends early.
     caller = client_caller()
     if caller is not None:
         rpc.node.audit.admin(caller.name, caller.peer, "ChangePolicy", sentences.of_policy_changes(rpc.request.changes))
-    editor.check_level("access control")
     return SYSTEM_GROUP
 
 
@@ -97,21 +94,20 @@ async def change_policy(rpc: AdminRpc[pb.ChangePolicyRequest]) -> pb.ChangePolic
 
 
 def route_accounts(rpc: AdminRpc[ChangeAccountsRequest]) -> int:
-    """Reject a request of etcd's Auth service while the leader may be of a release that does not know it."""
-    _editor(rpc).check_level(ETCD_ACCOUNTS, Level.ETCD_ACCOUNTS)
+    """Route a request of etcd's Auth service to the system group's leader."""
+    _check_serving(rpc)
     return SYSTEM_GROUP
 
 
 def route_settings(rpc: AdminRpc[RestoreSettingsRequest]) -> int:
     """Validate a backup's settings, and record who restores them."""
-    editor = _editor(rpc)
+    _check_serving(rpc)
     request = rpc.request
     _set_author(request)
     has_only_settings = all(setting.key.startswith(SETTINGS_PREFIX) for setting in request.settings)
     if request.run == 0 or not has_only_settings:
         why = f"run must not be 0, and every key must start with {SETTINGS_PREFIX.decode()}"
         raise RequestFailed(errors.invalid(why))
-    editor.check_level("a restore")
     return SYSTEM_GROUP
 
 
@@ -135,12 +131,6 @@ def _check_serving(rpc: AdminRpc[Any]) -> None:
     if rejection is not None:
         raise RequestFailed(rejection)
     rpc.check_running()
-
-
-def _editor(rpc: AdminRpc[Any]) -> PolicyEditor:
-    """Return the editor. Raises RequestFailed if the node does not serve."""
-    _check_serving(rpc)
-    return rpc.running.editor
 
 
 def _loaded_source(rpc: AdminRpc[Any]) -> PolicySource:

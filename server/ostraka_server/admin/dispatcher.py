@@ -8,8 +8,8 @@ from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
+from ostraka._transport import TransportError
 from ostraka.errors import Status, to_wire
-from ostraka.transport import TransportError
 from ostraka.v1.cluster_pb2 import SplitRequest, TransferLeaderRequest
 from ostraka_server.access.guard import client_caller
 from ostraka_server.admin import events

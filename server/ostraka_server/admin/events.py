@@ -7,8 +7,8 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from ostraka._health.reports import groups_named
-from ostraka._shared.phrases import duration
+from ostraka._protocol.health.reports import groups_named
+from ostraka._util.phrases import duration
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.access_pb2 import ChangePolicyRequest
 from ostraka.v1.backup_pb2 import RecordBackupRequest
@@ -24,7 +24,6 @@ from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.events.kinds import WARNING, Kind, redact
 from ostraka_server.events.log import NoStore
-from ostraka_server.levels import Level
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse
 
 
@@ -38,8 +37,6 @@ def list_events(rpc: AdminRpc[EventsRequest]) -> EventsResponse:
     except NoStore:
         why = f"node {rpc.node.status.name} has not received the event log yet: use another node"
         raise RequestFailed(Condition.LOADING.reply(why)) from None
-    if not recorder.is_enabled:
-        raise RequestFailed(rpc.control.upgrade.rejection("the event log", Level.EVENTS))
     if caller is not None and not caller.may_see_users:
         redact([*response.events, *response.unrecorded])
     return response

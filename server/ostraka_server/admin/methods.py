@@ -73,7 +73,7 @@ def _etcd_leader(rpc: AdminRpc[Any]) -> int:
 def _quotas_leader(rpc: AdminRpc[Any]) -> int:
     rpc.check_member()
     rpc.check_running()
-    return rpc.serving.quotas.route()
+    return SYSTEM_GROUP
 
 
 def _row(
@@ -127,7 +127,7 @@ _ROWS: Final = (
         "Cluster/PreferLeaders",
         _ADMINS,
         lambda rpc: rpc.control.admin.change_nodes(rpc.request, rpc.timeout_s),
-        at=lambda rpc: rpc.control.admin.group_to_prefer_leaders(),
+        at=lambda rpc: rpc.control.admin.group_to_change_nodes(),
     ),
     _row(
         "Cluster/EnableEtcd", _ADMINS, lambda rpc: rpc.running.etcd.enable(rpc.request, rpc.timeout_s), at=_etcd_leader

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.editor import PolicyEditor
 from ostraka_server.access.permissions import Audience

@@ -6,14 +6,19 @@ itself, and Members and Shards, which SDKs need to find the other nodes.
 
 from __future__ import annotations
 
+from ostraka._protocol import restore_names
+from ostraka._protocol.key_ranges import SMALLEST_KEY
 from ostraka.v1 import cluster_pb2 as pb
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.restore_pb2 import RestoreStateRequest
 from ostraka.v1.top_pb2 import TopRequest, TopResponse
 from ostraka_server.access.guard import client_caller
 from ostraka_server.admin.rpc import AdminRpc
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import current_caller
+from ostraka_server.calls.call import NODE, current_caller
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.gateway.unary import execute
 from ostraka_server.status.steps import run_steps
 
 
@@ -33,12 +38,23 @@ async def status(rpc: AdminRpc[pb.StatusRequest]) -> pb.StatusResponse:
     return report
 
 
-def members(rpc: AdminRpc[pb.MembersRequest]) -> pb.MembersResponse:
+async def members(rpc: AdminRpc[pb.MembersRequest]) -> pb.MembersResponse:
     """List the nodes to which clients may connect, and report the cluster's time."""
     known_nodes = rpc.node.status.members
     if not known_nodes:  # A client would replace its list of nodes with an empty one.
         raise RequestFailed(rpc.node.gateway.rejection or errors.not_ready("the node directory"))
-    return pb.MembersResponse(members=known_nodes, unix_ms=rpc.node.agreed_unix_ms(len(known_nodes)))
+    restored_from = await _restored_from(rpc) if rpc.request.with_origin else 0
+    unix_ms = rpc.node.agreed_unix_ms(len(known_nodes))
+    return pb.MembersResponse(members=known_nodes, unix_ms=unix_ms, restored_from=restored_from)
+
+
+async def _restored_from(rpc: AdminRpc[pb.MembersRequest]) -> int:
+    """Return the source of a finished restore, or 0. A restore has finished once it has opened the first shard."""
+    command = Command(restore_state=RestoreStateRequest(key=SMALLEST_KEY))
+    reply = await execute(rpc.node.gateway, command, rpc.timeout_s, NODE)
+    if reply.HasField("error"):
+        raise RequestFailed(reply)
+    return 0 if reply.restore.closed else restore_names.source_of(reply.restore.backup)
 
 
 def shards(rpc: AdminRpc[pb.ShardsRequest]) -> pb.ShardsResponse:

@@ -3,7 +3,3 @@
 
 class PortTaken(Exception):
     """The node cannot listen on an address. The message gives the address, the reason and the remedy."""
-
-
-class AddressMissing(PortTaken):
-    """The node cannot listen on an address because this machine does not have it, or does not have it yet."""

@@ -24,7 +24,7 @@ from ostraka_server.calls.phases import Phase, Trail
 from ostraka_server.commands.bounds import Bounds
 from ostraka_server.commands.members import remove_members
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import BATCH, COMMIT, FENCED, GETS, PUTS, STAGE, TXN, Request, request_in
+from ostraka_server.commands.table import BATCH, COMMIT, CUT, FENCED, GETS, PUTS, STAGE, TXN, Request, request_in
 
 _FIRST_PHASE: Final[Phase] = Phase.QUEUE  # Every call needs this, and a global is faster to read than an enum member.
 
@@ -56,6 +56,7 @@ class Call:
         "_ended",
         "_on_reply",
         "_requests",
+        "blocked_at_slot",
         "caller",
         "can_redirect",
         "client",
@@ -132,8 +133,10 @@ class Call:
         """Whether a node that cannot reach the leader relayed the call to this node, which may forward it once more."""
         self.is_cross_shard = False
         """Whether the request spans shards, according to this node's shard layout."""
-        self.needs_leader = self.is_unconfirmed
-        """Whether a follower passes this read on: it is unconfirmed, or transactions kept claiming its keys."""
+        self.needs_leader = self.is_unconfirmed or (spec is CUT and request.raises_clock)
+        """Whether a follower passes this read on: it is unconfirmed, raises a clock, or its keys stayed claimed."""
+        self.blocked_at_slot = 0
+        """For a read, the applied slot at which a cross-shard transaction has first blocked it, or 0."""
         self.is_done = False
         """Whether the caller has received its reply or has cancelled the call."""
         self.queue: CallHolder | None = None
@@ -300,6 +303,10 @@ class Caller:
     def recheck(self, spec: CommandSpec[Any] | None = None, request: Message | None = None) -> Reply | None:
         """Return the error if the caller is no longer authenticated or may not make the request now. Count nothing."""
         return None
+
+    def readable(self, start: bytes, end: bytes) -> Sequence[tuple[bytes, bytes]]:
+        """Return the parts of the keys [start, end) that the caller may read. An end of b"" means unbounded."""
+        return ((start, end),)
 
     def ended(self, call: Call, reply: Reply) -> None:
         """Count the reply to an admitted call."""

@@ -8,7 +8,9 @@ from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
 from ostraka_server.calls.call import Caller
 from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.result_codec import fill_row
+from ostraka_server.commands.spans import KEYS, Span
 from ostraka_server.machine import ChangePage, ChangeQuery, Machine, write_indexes
+from ostraka_server.machine.claims import claims_in
 from ostraka_server.values import END, row_of
 
 
@@ -51,10 +53,19 @@ def query_of(request: ChangesRequest, machine: Machine) -> ChangeQuery:
         prev=request.prev_kv,
         is_clipped=is_clipped,
         write_order=request.write_order,
+        times=request.times,
     )
 
 
-def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage) -> None:
+def is_unsettled(query: ChangeQuery, page: ChangePage, machine: Machine) -> bool:
+    """Return whether a part of a transaction may have been staged on the keys at the page's last revision."""
+    if page.through != machine.revision:
+        return True
+    keys = Span(KEYS, query.start, query.end, reads=True, isolated=True)
+    return machine.staging.claims.conflict_with(tuple(claims_in((keys,))))
+
+
+def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage, machine: Machine) -> None:
     """Copy a page of changes into its response."""
     response.through = page.through
     response.next_key = page.next_key
@@ -62,6 +73,8 @@ def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage
         response.end = query.end or b""
     if page.orders:
         response.write_indexes.extend(write_indexes(page))
+    if query.times:
+        response.written_unix_ms.extend(machine.time_of(revision) for revision, _, _, _ in page.changes)
     add = response.events.add
     with_prev = query.prev
     for revision, key, row, past in page.changes:

@@ -62,6 +62,7 @@ class Condition(Enum):
     LEADER_LOST = Status.UNAVAILABLE, Reason.NO_LEADER, 10  # The retry waits in a gateway for the next leader.
     REPLICA_REBUILT = Status.UNAVAILABLE, Reason.NO_LEADER, 100
     DISK_HUNG = Status.UNAVAILABLE, Reason.NO_LEADER, 100
+    NOT_DURABLE = Status.UNAVAILABLE, Reason.NO_LEADER, 100
 
     # Cross-shard transactions. INVALID is the reason that makes a released SDK divide a batch, and the retry delay
     # signals that the error applies to this attempt only.
@@ -79,6 +80,7 @@ class Condition(Enum):
     TOO_MANY_WATCHES = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 200
     TOO_MANY_CONNECTIONS = Status.UNAVAILABLE, Reason.NOT_READY, 200
     DISK_LOW = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 1000
+    FILES_LOST = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 1000
     STREAM_STALLED = Status.UNAVAILABLE, Reason.OVERLOADED, 50
     STREAM_EXPIRED = Status.DEADLINE_EXCEEDED, Reason.DEADLINE
     FORMING = Status.UNAVAILABLE, Reason.NOT_READY, 200
@@ -194,11 +196,6 @@ def is_out_of_bounds(reply: Reply) -> bool:
 def is_caused_by_value(reply: Reply) -> bool:
     """Return whether an operation has failed because of the current value of its key, or because it has none."""
     return reply.error.detail.reason in (Reason.OUT_OF_BOUNDS, Reason.NOT_A_COUNTER, Reason.NO_SUCH_KEY)
-
-
-def is_not_upgraded(reply: Reply) -> bool:
-    """Return whether the request uses a feature that its shard does not have yet."""
-    return reply.error.detail.reason == Reason.NOT_UPGRADED
 
 
 def is_too_large(reply: Reply) -> bool:

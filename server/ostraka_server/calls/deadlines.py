@@ -13,7 +13,7 @@ from math import inf
 from operator import itemgetter
 from typing import Generic, TypeVar
 
-from ostraka.clock import Clock, Timer
+from ostraka._util.clock import Clock, Timer
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.phases import Phase
 

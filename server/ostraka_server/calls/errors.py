@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from ostraka._shared.releases import RELEASES, release_of_level
+from ostraka._protocol.releases import RELEASES, release_of_level
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls.conditions import Condition
@@ -171,6 +171,11 @@ def needs_upgrade(what: str, level: int) -> Reply:
     return Condition.LEVEL_TOO_LOW.reply(
         f"{what} is available since {RELEASES[level]}: upgrade every node, then run `ostraka upgrade --finish`"
     )
+
+
+def below_minimum_level() -> Reply:
+    """Build the error for a request that must wait until the leaders have raised new or old groups to `MINIMUM`."""
+    return Condition.FORMING.reply("the cluster is still raising its feature level after a start: try again")
 
 
 def newer_request(node: str) -> Reply:
@@ -345,6 +350,14 @@ def disk_low(directory: str, free_bytes: int, needed_bytes: int, history_bytes: 
     )
 
 
+def log_disk_low(directory: str, free_bytes: int, needed_bytes: int) -> Reply:
+    """Build the error for a write that would use the reserve of a file system that holds only the node's log."""
+    return Condition.DISK_LOW.reply(
+        f"the disk of {directory} has {free_bytes} bytes free, but writes need {needed_bytes}. Enlarge that volume, "
+        "or delete the files of other programs on it; writes resume automatically"
+    )
+
+
 def voters_full(shard: int, nodes: str, history_bytes: int = 0) -> Reply:
     """Build the error for a write that only a majority with a full disk could store."""
     return Condition.DISK_LOW.reply(
@@ -364,6 +377,24 @@ def disk_hangs(shard: int) -> Reply:
     """Build the error for a write that a leader had proposed when its disk stopped responding."""
     message = f"the disk of the leader of shard {shard} is not responding; whether the write took effect is unknown"
     return Condition.DISK_HUNG.reply(message, surely_not_done=False)
+
+
+def files_lost(shard: int, nodes: str) -> Reply:
+    """Build the error for a write that a shard could store only with the help of nodes that have lost files."""
+    return Condition.FILES_LOST.reply(
+        f"shard {shard} has no majority that can store writes, because data files of {nodes} were deleted, moved or "
+        "overwritten. Start any node that is down, stop no running one, take a backup now, and see OstrakaFilesDeleted "
+        "in the runbook"
+    )
+
+
+def files_lost_in_flight(shard: int, nodes: str) -> Reply:
+    """Build the error for a proposed write that may be applied, but may not survive a restart."""
+    return Condition.NOT_DURABLE.reply(
+        f"data files of {nodes} were deleted, moved or overwritten, so whether shard {shard} has stored the write is "
+        "unknown. See OstrakaFilesDeleted in the runbook",
+        surely_not_done=False,
+    )
 
 
 def responses_unread(why: str) -> Reply:

@@ -6,17 +6,19 @@ building it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
 
 from ostraka.v1.common_pb2 import RESERVED, WRONG_SHARD, Reason, ResponseHeader
 from ostraka.v1.exchange_pb2 import BatchResponse, Reply, TxnsResponse
 from ostraka.v1.kv_pb2 import Columns, GetRequest, GetsRequest, RangeRequest, TxnRequest
 from ostraka.v1.reservation_pb2 import ReservedKey, ReserveRequest
 from ostraka.v1.restore_pb2 import RestoreStateRequest
+from ostraka.v1.snapshot_pb2 import CutRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.change_responses import fill_changes
+from ostraka_server.calls.change_responses import fill_changes, is_unsettled
+from ostraka_server.calls.cut_responses import compacted_time, fill_cut
 from ostraka_server.calls.lease_responses import LEADER_READERS, fill_numbers
 from ostraka_server.commands import results
 from ostraka_server.commands.result_codec import fill_range, fill_response, fill_row, fill_rows, fill_transaction
@@ -24,6 +26,7 @@ from ostraka_server.commands.results import Rejected, Result
 from ostraka_server.commands.spec import CommandSpec, CrossShard
 from ostraka_server.commands.table import (
     COMMIT,
+    CUT,
     GET,
     GETS,
     RANGE,
@@ -46,6 +49,16 @@ from ostraka_server.values import Row
 GETS_KEYS_MAX = 4096
 """The number of keys that one batch of gets looks up. A missing key takes time, but no space in the response."""
 
+GETS_PAST_KEYS_MAX = 512
+"""The number of keys that one batch of gets looks up in the history."""
+
+
+class HasMachine(Protocol):
+    """Holds the current state machine of a replica, which a snapshot can replace."""
+
+    @property
+    def machine(self) -> Machine: ...
+
 
 def needs_other_shards(call: Call, result: Result) -> bool:
     """Return whether an applied write must be routed again.
@@ -62,11 +75,25 @@ def needs_other_shards(call: Call, result: Result) -> bool:
 class ReplyBuilder:
     """Builds the API replies of one shard's replica from the results of its state machine."""
 
-    def __init__(self, *, cluster: int, shard: int, node: str, range_bytes_max: int) -> None:
+    def __init__(
+        self, *, cluster: int, shard: int, node: str, range_bytes_max: int, replica: HasMachine | None = None
+    ) -> None:
+        """Create a builder. The headers have the logical time of `replica`, if there is one."""
+        self._replica = replica
         self.cluster = cluster
         self._shard = shard
         self._node = node
         self._range_bytes_max = range_bytes_max
+
+    def dated_by(self, replica: HasMachine) -> ReplyBuilder:
+        """Return a copy whose headers have the logical time of a replica."""
+        return ReplyBuilder(
+            cluster=self.cluster,
+            shard=self._shard,
+            node=self._node,
+            range_bytes_max=self._range_bytes_max,
+            replica=replica,
+        )
 
     def to_write(self, call: Call, result: Result, machine: Machine, ballot_round: int) -> Reply:
         """Build the reply to an applied write."""
@@ -98,6 +125,7 @@ class ReplyBuilder:
             reply.commit.attempt.CopyFrom(result.attempt)
             reply.commit.others.CopyFrom(result.others)
             reply.commit.members.extend(result.members)
+            reply.commit.time = result.time
             _fill_responses(reply.commit.responses, result.results)
         elif isinstance(result, results.OutcomeResult):
             header = reply.outcome.header
@@ -130,7 +158,7 @@ class ReplyBuilder:
 
     def scan(self, request: RangeRequest) -> RangeScan:
         """Return a scan that executes a range read incrementally."""
-        return RangeScan(request, self._range_bytes_max)
+        return RangeScan(request, self._range_bytes_max, uses_hints=True)
 
     def to_key(self, row: Row | None, *, read_revision: int, revision: int, ballot_round: int) -> Reply:
         """Build the reply to a read of one key that was executed while the shard was at `revision`."""
@@ -172,11 +200,13 @@ class ReplyBuilder:
         """Return as many of the changes as fit in one response."""
         return page_of(changes, query, self._range_bytes_max)
 
-    def to_changes(self, query: ChangeQuery, page: ChangePage, revision: int, ballot_round: int) -> Reply:
-        """Build the reply to a request for changes, while the shard is at `revision`."""
+    def to_changes(self, query: ChangeQuery, page: ChangePage, machine: Machine, ballot_round: int) -> Reply:
+        """Build the reply to a request for changes."""
         reply = Reply()
-        fill_changes(reply.changes, query, page)
-        self._fill_header(reply.changes.header, ballot_round, revision)
+        fill_changes(reply.changes, query, page, machine)
+        self._fill_header(reply.changes.header, ballot_round, machine.revision)
+        if reply.changes.header.time:
+            reply.changes.unsettled = is_unsettled(query, page, machine)
         return reply
 
     def to_progress(self, revision: int, ballot_round: int) -> Reply:
@@ -199,6 +229,9 @@ class ReplyBuilder:
         header.node = self._node
         header.ballot_round = ballot_round
         header.revision = revision
+        # One shard orders all writes by itself, and its children inherit its clock.
+        if self._replica is not None and not self._replica.machine.key_range.has_all_keys:
+            header.time = self._replica.machine.timeline.now
 
 
 def _fill_columns(to: Columns, rows: Sequence[Row]) -> None:
@@ -299,35 +332,60 @@ def _read_key(reply: Reply, request: GetRequest, machine: Machine, bytes_max: in
     return response.header
 
 
-def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: int) -> ResponseHeader:
-    """Read a batch of keys into `reply` until it reaches `bytes_max` or `GETS_KEYS_MAX`.
+def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: int) -> ResponseHeader | Rejected:
+    """Read a batch of keys into `reply` until it reaches `bytes_max`, `GETS_KEYS_MAX` or `GETS_PAST_KEYS_MAX`.
 
     Its `count` is the number of keys that were read.
     """
     response = reply.range
     keys = request.keys[:GETS_KEYS_MAX]
     response.read_revision = machine.revision
-    response.count = len(keys)
-    response.more = len(keys) < len(request.keys)
     machine.prefetch_keys(keys)
+
+    found: Iterable[Row | None] = map(machine.rows.get, keys)
+    if request.revision and request.revision != machine.revision:
+        past = machine.rows_at(request.revision)
+        if isinstance(past, Rejected):
+            return past
+        response.read_revision = request.revision
+        found = _as_of(request.revision, past, zip(keys, found, strict=True))
 
     # A row starts with its key and its value. The first row is always returned, so that the client makes progress.
     size = 0
     rows = list[Row]()
-    for keys_read, row in enumerate(map(machine.rows.get, keys)):
+    keys_read = 0
+    for row in found:
         if row is not None:
             size += len(row[0]) + len(row[1]) + ROW_ENCODING_BYTES
             if size > bytes_max and rows:
-                response.count = keys_read
-                response.more = True
                 break
             rows.append(row)
+        keys_read += 1
 
+    response.count = keys_read
+    response.more = keys_read < len(request.keys)
     if request.takes_columns:
         _fill_columns(response.columns, rows)
     else:
         fill_rows(response.kvs, rows)
     return response.header
+
+
+def _as_of(revision: int, past: Rows, current: Iterable[tuple[bytes, Row | None]]) -> Iterator[Row | None]:
+    """Yield each key's row at a revision, given its current row, until the history has been used too often."""
+    lookups = 0
+    for key, row in current:
+        if row is not None and row.mod_revision <= revision:
+            yield row
+        elif lookups < GETS_PAST_KEYS_MAX:
+            lookups += 1
+            yield past.get(key)
+        else:
+            return
+
+
+def _read_cut(reply: Reply, request: CutRequest, machine: Machine, bytes_max: int) -> ResponseHeader | Rejected:
+    return fill_cut(reply.cut, request, machine) or reply.cut.header
 
 
 def _read_reserved(reply: Reply, request: ReserveRequest, machine: Machine, bytes_max: int) -> ResponseHeader:
@@ -373,6 +431,7 @@ READERS: Mapping[CommandSpec[Any], Callable[[Reply, Any, Machine, int], Response
     GET: _read_key,
     GETS: _read_keys,
     RANGE: _read_range,
+    CUT: _read_cut,
     TXN: _read_transaction,
     RESERVE: _read_reserved,
     RESTORE_STATE: _read_restore,
@@ -388,9 +447,5 @@ def state_of(request: GetRequest | RangeRequest, machine: Machine) -> tuple[int,
     revision = machine.revision_at(request.at_unix_ms)
     rows = machine.rows_at(revision)
     if isinstance(rows, Rejected) and rows.reason == Reason.COMPACTED:
-        why = (
-            "the history at that time has been compacted; the oldest readable revision of the shard is "
-            f"{rows.compact_revision}: read at a later time"
-        )
-        return revision, rows._replace(message=why)
+        return revision, compacted_time(rows)
     return revision, rows

@@ -20,8 +20,8 @@ from math import inf
 from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
 
-from ostraka._shared.priorities import PRIORITIES, Priority
-from ostraka.clock import Clock, Timer
+from ostraka._protocol.priorities import PRIORITIES, Priority
+from ostraka._util.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.calls import errors
 from ostraka_server.flow.budget import IterationBudget

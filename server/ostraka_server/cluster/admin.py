@@ -8,17 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.leader_balancer import LeaderBalancer
-from ostraka_server.cluster.node_changes import LEADER_PREFERENCE, NODE_CHANGES, ChangeRequest, NodeChanges
+from ostraka_server.cluster.node_changes import ChangeRequest, NodeChanges
 from ostraka_server.cluster.splitter import Splitter
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.levels import Level
 from ostraka_server.membership.directory import State
 from ostraka_server.membership.roster import Roster
 from ostraka_server.placement.view import View
@@ -132,18 +131,7 @@ class Admin:
             down = [node.id for node in view.directory.admitted if node.id not in view.live]
             raise RequestFailed(errors.no_system_quorum(view.names(down)))
 
-        system = view.groups.get(SYSTEM_GROUP)
-        if not view.directory.is_stored and (system is None or system.feature_level < Level.MEMBERSHIP):
-            # The leader may run a release that does not have this RPC.
-            raise RequestFailed(self._upgrade.rejection(NODE_CHANGES, Level.MEMBERSHIP))
         return SYSTEM_GROUP
-
-    def group_to_prefer_leaders(self) -> int:
-        """Route a change of the preferred zones. The leader may run a release that does not have this RPC."""
-        system = self._view().groups.get(SYSTEM_GROUP)
-        if system is None or system.feature_level < Level.PREFERRED_LEADERS:
-            raise RequestFailed(self._upgrade.rejection(LEADER_PREFERENCE, Level.PREFERRED_LEADERS))
-        return self.group_to_change_nodes()
 
     async def change_nodes(self, request: ChangeRequest, timeout_s: float) -> pb.ChangeResponse:
         """Record a request to change the nodes or the placement."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from ostraka.clock import Clock, WallClock, next_turn
+from ostraka._util.clock import Clock, WallClock, next_turn
 from ostraka.v1 import backup_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest, RangeRequest
@@ -18,7 +18,6 @@ from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster import storage_reads
 from ostraka_server.cluster.admin import TIMEOUT_FRACTION
-from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.commands.bounds import FROM_KEY_ON, after_prefix
 from ostraka_server.commands.result_codec import fill_rows
 from ostraka_server.commands.results import RangeResult, Rejected
@@ -26,7 +25,7 @@ from ostraka_server.commands.table import RANGE
 from ostraka_server.config import Config
 from ostraka_server.disk.store import DamagedStore, Store
 from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.gateway.system_store import SystemStore
+from ostraka_server.gateway.system_store import LAST_BACKUP_KEY, SystemStore
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, RangeScan, ScanBudget, read
@@ -38,12 +37,6 @@ SETTINGS_PREFIX: Final = b"settings/"
 """The prefix of the system group's keys that a backup copies and a restore writes.
 
 They are returned as opaque pairs, so a new setting needs no change here.
-"""
-
-LAST_BACKUP_KEY: Final = b"last backup"
-"""The system group's key with the Unix time of the last backup, in milliseconds as 8 big-endian bytes.
-
-It is not a setting, so a restored cluster starts without it.
 """
 
 PAGE_ROWS: Final = 2000
@@ -65,7 +58,6 @@ class Backups:
         self,
         config: Config,
         replicas: Replicas,
-        upgrade: Upgrade,
         roster: Roster,
         clock: Clock,
         wall: WallClock,
@@ -73,7 +65,6 @@ class Backups:
         self._config = config
         self._groups = replicas.groups
         self._hosted = replicas.hosted
-        self._upgrade = upgrade
         self._roster = roster
         self._clock = clock
         self._wall = wall
@@ -178,8 +169,6 @@ class Backups:
     def _readable_store(self, shard: int, machine: Machine, revision: int) -> Store:
         """Return a shard's store, or raise RequestFailed unless it can be read in storage order at `revision`."""
         hosted = self._hosted[shard]
-        if machine.level < Level.STORAGE_READS:
-            raise RequestFailed(self._upgrade.rejection("reading a store", Level.STORAGE_READS))
         rows = machine.rows_at(revision)
         if isinstance(rows, Rejected):
             raise RequestFailed(errors.rejected(rows))
@@ -232,8 +221,6 @@ class Backups:
         """Execute a command in the system group, which this node leads."""
         system = self._groups[SYSTEM_GROUP]
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
-        if system.machine.level < Level.BACKUPS:
-            raise RequestFailed(self._upgrade.rejection("a backup", Level.BACKUPS))
         await SystemStore(system).execute(command, deadline)
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from ostraka.clock import Clock
-from ostraka.transport import Transport
-from ostraka.transport.identity import OneCluster
+from ostraka._transport import Transport
+from ostraka._transport.identity import OneCluster
+from ostraka._util.clock import Clock
 from ostraka_server.cluster.admin import Admin
 from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.etcd import EtcdAlarms
@@ -70,7 +70,6 @@ class ControlPlane:
             publisher.next_number,
             clock,
             etcd_prefix=etcd_prefix,
-            rejection=self.upgrade.rejection,
             reported_sizes=lambda: {number: group.size_bytes for number, group in self.view().groups.items()},
             can_flush=replicas.can_flush,
         )
@@ -80,7 +79,7 @@ class ControlPlane:
         stable_after_s = config.placement.stable_after_ms / 1000
         self.balancer = LeaderBalancer(replicas, own_nodes, roster, board, clock, election_timeout_s, stable_after_s)
 
-        changes = NodeChanges(self.store, roster, self.view, self.upgrade, client_ports, clock)
+        changes = NodeChanges(self.store, roster, self.view, client_ports, clock)
         self.admin = Admin(
             replicas.local,
             self.splitter,

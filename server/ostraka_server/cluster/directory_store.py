@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.gateway.system_store import SystemStore

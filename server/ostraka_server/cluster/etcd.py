@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
-from ostraka._shared.etcd_prefix import PREFIX_KEY, is_inside
-from ostraka._shared.waiting import Backoff, Retry, until
-from ostraka.clock import Clock
-from ostraka.transport import ETCD_STATUS, SPLIT, Method, Transport, TransportError
+from ostraka._protocol.etcd_prefix import PREFIX_KEY, is_inside
+from ostraka._transport import ETCD_STATUS, SPLIT, Method, Transport, TransportError
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import Backoff, Retry, until
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import KeyValue, Reason
 from ostraka.v1.exchange_pb2 import Command, PinRequest, Reply
@@ -24,7 +24,6 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE
 from ostraka_server.calls.conditions import is_preparing_split, is_temporary
 from ostraka_server.calls.errors import RequestFailed, as_reply
-from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.commands.bounds import after_prefix
 from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
@@ -32,7 +31,6 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP, Layout
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.gateway.unary import execute
 from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
@@ -138,7 +136,6 @@ class EtcdPin:
         replicas: Replicas,
         gateway: Gateway,
         call: Callable[[str, Any, float], Awaitable[object]],
-        upgrade: Upgrade,
         *,
         roster: Roster,
         is_reachable: Callable[[str], bool],
@@ -151,7 +148,6 @@ class EtcdPin:
         self._replicas = replicas
         self._gateway = gateway
         self._call = call
-        self._upgrade = upgrade
         self._roster = roster
         self._is_reachable = is_reachable
         self._clients = clients
@@ -171,14 +167,12 @@ class EtcdPin:
         return pb.EtcdStatusResponse(enabled=True, prefix=prefix, shard=shard.shard, leader_node=leader)
 
     def check(self, request: pb.EnableEtcdRequest) -> None:
-        """Reject a request before it could be forwarded to a leader whose release does not have its RPC."""
+        """Raise RequestFailed if the requested prefix is too long."""
         size = len(request.prefix)
         limit = self._config.limits.key_bytes_max
         if size >= limit:
             why = f"the prefix has {size} bytes, but limits.key_bytes_max is {limit}: use a shorter prefix"
             raise RequestFailed(errors.too_large(why))
-        if not self._upgrade.is_complete(Level.ETCD):
-            raise RequestFailed(self._upgrade.rejection("etcd's API", Level.ETCD))
 
     async def enable(self, request: pb.EnableEtcdRequest, timeout_s: float) -> pb.EtcdStatusResponse:
         """Split at both ends of the prefix, pin its shard, store it, and wait until the connected nodes have it."""

@@ -8,11 +8,10 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from ostraka.clock import Clock, interruptible
+from ostraka._transport import SHARDS, Response, Transport, TransportError
+from ostraka._transport.identity import OneCluster
+from ostraka._util.clock import Clock, interruptible
 from ostraka.errors import Status, to_wire
-from ostraka.transport import SHARDS, Response, Transport, TransportError
-from ostraka.transport.identity import OneCluster
-from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Error, Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
@@ -118,6 +117,4 @@ def _forwarding_error(leader: str, error: Error) -> Error:
         return error
     if error.code in (Status.UNAVAILABLE, Status.CANCELLED):  # The caller's own connection is intact.
         return errors.connection_lost(leader, surely_not_done=False).error
-    if error.code == Status.FAILED_PRECONDITION:  # Older releases give no reason for a failed transfer.
-        return to_wire(Status.FAILED_PRECONDITION, error.message, reason=Reason.DEADLINE)
     return error

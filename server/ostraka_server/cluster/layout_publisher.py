@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import asyncio
 
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock
-from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.kv_pb2 import PutRequest
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import within
+from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.gateway.local import published_shards
 from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, Layout, RoutingTable, allot
 from ostraka_server.gateway.system_store import SystemStore, conditional_write
-from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
 from ostraka_server.values import Row
 
@@ -51,9 +49,8 @@ class LayoutPublisher:
             return
 
         is_stored = row.version > 0
-        layout = Layout.decode(row.value) if is_stored else FIRST_LAYOUT
-        if self._system.machine.level >= Level.SHARDS:
-            layout = allot(self._table.layout, layout, self._table.retired)
+        stored = Layout.decode(row.value) if is_stored else FIRST_LAYOUT
+        layout = allot(self._table.layout, stored, self._table.retired)
         if not is_stored or row.value != layout.encode():
             self._write(layout, row)
 
@@ -71,10 +68,7 @@ class LayoutPublisher:
 
         Another leader may have reserved shard numbers in the meantime.
         """
-        if self._system.machine.level < Level.SHARDS:  # Every release supports a plain put.
-            command = Command(put=PutRequest(key=LAYOUT_KEY, value=layout.encode()))
-        else:
-            command = conditional_write({LAYOUT_KEY: previous.mod_revision}, {LAYOUT_KEY: layout.encode()})
+        command = conditional_write({LAYOUT_KEY: previous.mod_revision}, {LAYOUT_KEY: layout.encode()})
         self._is_writing = True
         self._store.submit(command, self._clock.now() + CHECK_INTERVAL_S, self._written)
 

@@ -13,14 +13,13 @@ from collections.abc import Mapping
 from math import inf
 from typing import NamedTuple
 
-from ostraka.clock import Clock
-from ostraka.transport import STATUS, Transport, TransportError
+from ostraka._transport import STATUS, Transport, TransportError
+from ostraka._util.clock import Clock
 from ostraka.v1.cluster_pb2 import StatusRequest
 from ostraka_server.cluster.slow_node import SlowNode
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.disk_speed import has_long_syncs
 from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.membership.notices import ManualTransfer, NoticeBoard
@@ -100,7 +99,7 @@ class LeaderBalancer:
 
     1. This node's CPU or disk is too slow (`slow_node.py`).
     2. Another voter has a better location (`_improve_locations`).
-    3. This node is drained or lacks disk space, and *must leave* all its leaderships (`_choose_offer`).
+    3. This node is drained, full or has lost files, and *must leave* all its leaderships (`_choose_offer`).
     4. Another voter leads at least `LEADER_SURPLUS_MIN` fewer shards (also `_choose_offer`).
 
     A slow node *yields*: it asks another voter to take over, and does not wait for the outcome. For the other reasons,
@@ -180,7 +179,7 @@ class LeaderBalancer:
     @property
     def _must_leave(self) -> bool:
         """Whether this node must transfer all of its leaderships, whatever the counts, a pause or the cooldown."""
-        return self._is_drained or self._replicas.lacks_space()
+        return self._is_drained or self._replicas.lacks_space() or bool(self._replicas.files.lost)
 
     def record_manual_unload(self) -> None:
         """Record that an operator has transferred a shard's leadership away from this node."""
@@ -335,8 +334,6 @@ class LeaderBalancer:
         """Return why this node keeps a shard of which it is a distant leader, or ""."""
         if group.id in self._placed_here:
             return "an operator transferred the leadership to it"
-        if group.machine.level < Level.NEAR_LEADERS:
-            return "the upgrade to 0.7 is not finished"
         if self._clock.now() < self._settles_at[group.id]:
             return "the round trips are being confirmed, which takes a few seconds"
         return ""

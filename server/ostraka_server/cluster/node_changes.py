@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ostraka.clock import Clock
-from ostraka.transport import STATUS, Transport, TransportError
+from ostraka._transport import STATUS, Transport, TransportError
+from ostraka._util.clock import Clock
 from ostraka.v1.cluster_pb2 import (
     AddNodeRequest,
     ChangeResponse,
@@ -25,8 +25,6 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.survey import describe_moves
-from ostraka_server.cluster.upgrade import Upgrade
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import Directory, NodeRecord
 from ostraka_server.membership.roster import Roster
@@ -45,9 +43,6 @@ ChangeRequest = (
     | PreferLeadersRequest
 )
 
-NODE_CHANGES = "changing the nodes or the placement of a cluster"
-LEADER_PREFERENCE = "a preferred zone for leaders"
-"""The names of these features in an error about the feature level."""
 
 GRACE_S = 2.0
 """How long a request waits for a node or a group that is not ready, such as a node that has just been started.
@@ -94,14 +89,12 @@ class NodeChanges:
         store: DirectoryStore,
         roster: Roster,
         view: Callable[[], View],
-        upgrade: Upgrade,
         clients: Transport,
         clock: Clock,
     ) -> None:
         self._store = store
         self._roster = roster
         self._view = view
-        self._upgrade = upgrade
         self._clients = clients
         self._clock = clock
 
@@ -197,12 +190,10 @@ class NodeChanges:
 
     def _decide(self, request: ChangeRequest, view: View) -> Change | _Rejected:
         """Validate a request against a view, without storing anything."""
-        if isinstance(request, PreferLeadersRequest) and view.feature_level < Level.PREFERRED_LEADERS:
-            return _Rejected(self._upgrade.rejection(LEADER_PREFERENCE, Level.PREFERRED_LEADERS), is_temporary=True)
         if not view.directory.is_stored and not view.can_store_directory:
-            return _Rejected(self._upgrade.rejection(NODE_CHANGES, Level.MEMBERSHIP), is_temporary=True)
+            return _Rejected(errors.below_minimum_level(), is_temporary=True)
 
-        changes = Changes(view, self._roster.applicants, self._roster.founders, self._roster.with_join)
+        changes = Changes(view, self._roster.applicants, self._roster.founders)
         try:
             return _dispatch(changes, request)
         except Rejection as rejection:

@@ -7,8 +7,8 @@ import logging
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import within
 from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.survey import Survey
 from ostraka_server.config.sections import Placement

@@ -10,8 +10,8 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from ostraka._shared.key_ranges import SMALLEST_KEY
-from ostraka.clock import Clock
+from ostraka._protocol.key_ranges import SMALLEST_KEY
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.restore_pb2 import RestoreFinishRequest, RestoreResponse, RestoreStateRequest
 from ostraka_server.calls.call import NODE

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from math import inf
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.calls.call import Call
 from ostraka_server.driver.driver import SLOW_DISK_S
 from ostraka_server.hosting.disk_speed import FLOOR_S, is_much_slower, scaled_s
@@ -103,7 +103,7 @@ class SlowNode:
         if self._late_checks >= LATE_CHECKS:
             self._stay_slow(Slowness.CPU)
 
-        # The attempts to yield back off exponentially. A node of a release before 0.5 does not report that it is slow,
+        # The attempts to yield back off exponentially. The report that a node is slow can be late,
         # so two slow nodes could otherwise keep passing the leaderships to each other.
         if self._late_checks < self._late_checks_to_yield:
             return
@@ -223,7 +223,7 @@ class SlowNode:
 
 def _is_able(voter: Candidate, ranking: Ranking, *, has_faster_disk: bool) -> bool:
     """Return whether a voter may take over from a slow leader."""
-    if voter.notices is None:  # Releases before 0.3 send none.
+    if voter.notices is None:  # Its notices are late, but it responds to the group's heartbeats.
         return voter.node.state is State.ACTIVE
 
     # A voter counts as slow for a while after it has recovered (`_stay_slow`). That must not keep the leadership on a

@@ -27,7 +27,7 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from ostraka._shared.phrases import duration, exact_size
+from ostraka._util.phrases import duration, exact_size
 from ostraka_server.config import Split
 from ostraka_server.gateway.routing import SHARDS_MAX
 

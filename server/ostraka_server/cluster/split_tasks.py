@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-from ostraka._shared.waiting import until
-from ostraka.clock import Clock, next_turn
+from ostraka._util.clock import Clock, next_turn
+from ostraka._util.waiting import until
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
 
-from ostraka._shared.etcd_prefix import is_inside
-from ostraka._shared.waiting import until, within
-from ostraka.clock import Clock, interruptible
+from ostraka._protocol.etcd_prefix import is_inside
+from ostraka._util.clock import Clock, interruptible
+from ostraka._util.waiting import until, within
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
@@ -27,7 +27,6 @@ from ostraka_server.config import Config
 from ostraka_server.gateway.routing import SHARDS_MAX, SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.split_preparation import SplitPreparation
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import KeyRange
 
@@ -82,7 +81,6 @@ class Splitter:
         next_number: Callable[[int], int],
         clock: Clock,
         etcd_prefix: Callable[[], bytes | None] = lambda: None,
-        rejection: errors.LevelRejection = errors.needs_upgrade,
         reported_sizes: Callable[[], Mapping[int, int]] = dict,
         can_flush: Callable[[], bool] = lambda: True,
     ) -> None:
@@ -100,7 +98,6 @@ class Splitter:
         self._next_number = next_number
         self._clock = clock
         self._etcd_prefix = etcd_prefix
-        self._rejection = rejection
         self._reported_sizes = reported_sizes
         self._can_flush = can_flush
         self.listeners: list[Callable[[int, int, str, float], object]] = []
@@ -238,8 +235,6 @@ class Splitter:
         if not (boundaries or split_policy.is_large(settings, shard) or split_policy.is_busy(settings, shard)):
             return None
 
-        if hosted.group.machine.level < Level.SHARDS:
-            return Postponed(self._rejection("a split", Level.SHARDS).error.message)
         if boundaries:  # The middle boundary goes first, so that both halves can then be split in parallel.
             return SplitNow(boundaries[len(boundaries) // 2], "it contains a configured boundary", is_paced=False)
         return split_policy.decide(settings, shard, self._cluster_state())
@@ -323,8 +318,8 @@ class Splitter:
         group = hosted.group
         if not group.has_state:
             raise RequestFailed(errors.no_leader(group.shard))
-        if group.machine.level < Level.SHARDS:
-            raise RequestFailed(self._rejection("a split", Level.SHARDS))
+        if group.proposer.restriction is not None:
+            raise RequestFailed(group.proposer.restriction.rejection)
         if at is not None and not group.machine.key_range.has(at):
             raise RequestFailed(errors.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again"))
 

@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from math import inf
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.cluster_pb2 import ShardMove
 from ostraka_server.config.sections import Placement
 from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.levels import Level
+from ostraka_server.levels import MINIMUM
 from ostraka_server.membership.directory import Directory, NodeId
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
@@ -113,7 +113,7 @@ class Survey:
 
         # The setting applies only if this process has formed the cluster, so it never changes an upgraded one.
         # A leader that restarts within moments of the formation therefore uses the default.
-        if not directory.is_stored and self._settings.replicas and self._levels.formed_with >= Level.MEMBERSHIP:
+        if not directory.is_stored and self._settings.replicas and self._levels.formed_with >= MINIMUM:
             directory = replace(directory, replication_factor=self._settings.replicas)
 
         nodes = tuple(replace(node, contact=self._roster.contact(node)) for node in directory.nodes)

@@ -1,15 +1,16 @@
 """Decides when the groups that this node leads are raised to a higher feature level.
 
-1. A leader raises its group to the highest level that all admitted nodes support, and only while all of them are
+1. A leader raises its group to `MINIMUM` as soon as it serves, without waiting for any other node.
+2. It raises the group further to the highest level that all admitted nodes support, and only while all of them are
    connected. There are three exceptions:
    - A node that an operator has excluded with `--without` is ignored while it is not connected.
    - A level that another group already has is adopted regardless of the nodes, because no downgrade is left.
    - The level with which the cluster was formed does not require the nodes to be connected.
-2. The leader does so immediately if the cluster was formed by nodes that supported the level, if an operator has run
+3. The leader does so immediately if the cluster was formed by nodes that supported the level, if an operator has run
    `ostraka upgrade --finish`, or if another group already has the level. Otherwise it waits until all nodes have
    supported it for `upgrade.finish_after_ms`.
-3. Raising the level is final. From then on, a release that does not support the level cannot take part.
-4. A request that needs a level which its group lacks may be retried if the group is raised to that level without
+4. Raising the level is final. From then on, a release that does not support the level cannot take part.
+5. A request that needs a level which its group lacks may be retried if the group is raised to that level without
    waiting, or if this node does not know the cluster's level. Otherwise it fails with `NotUpgraded`. Every check of a
    request's level gets its error from `rejection`.
 """
@@ -21,14 +22,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
 
-from ostraka._shared.releases import RELEASES, release_of_level
-from ostraka._shared.waiting import until
-from ostraka.clock import Clock
+from ostraka._protocol.releases import RELEASES, release_of_level
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import until
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.config import Config
-from ostraka_server.levels import HIGHEST
+from ostraka_server.levels import HIGHEST, MINIMUM
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
@@ -170,7 +171,7 @@ class Upgrade:
             )
 
         # A restarted node may have missed the upgrade, so its own level proves nothing. A leader's level does.
-        # So does an older node, which is checked too because release 0.1 sends no notices when it leads.
+        # So does a node that does not support the level.
         if self._has_older_node(level) or self._has_current_leader(notices):
             return errors.needs_upgrade(what, level)
         return Condition.LOADING.reply(
@@ -268,7 +269,7 @@ class Upgrade:
         if not all(map(self._is_connected, self._awaited_nodes)):
             level = min(level, self._levels.formed_with)
         # Once any group has a level, no node can be downgraded below it, so there is nothing to wait for.
-        level = max(level, self._levels.cluster_level)
+        level = max(level, self._levels.cluster_level, MINIMUM)
 
         if level > group.machine.level and group.replica.serving and group.proposer.raise_level(level):
             log.info("raising the feature level", extra=fields(group=group.id, to=level))

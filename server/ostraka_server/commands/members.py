@@ -6,7 +6,7 @@ member's compares and operations in that shard. `coordination/txn/DESIGN.md` has
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from ostraka.v1.kv_pb2 import Operation, TxnRequest
 from ostraka.v1.transaction_pb2 import CommitRequest, Part, Staged
@@ -67,3 +67,14 @@ def committed_parts(commit: CommitRequest, members: Sequence[int]) -> list[Stage
         part.MergeFrom(staged)
         parts.append(part)
     return parts
+
+
+def dated(parts: Iterable[Staged], time: int) -> list[Staged]:
+    """Return copies of a commit's staged parts that have the commit's logical time."""
+    copies = []
+    for staged in parts:
+        copy = Staged()
+        copy.CopyFrom(staged)
+        copy.time = time
+        copies.append(copy)
+    return copies

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from ostraka._shared.etcd_prefix import VALUE_BYTES_MAX as ETCD_VALUE_BYTES_MAX
+from ostraka._protocol.etcd_prefix import VALUE_BYTES_MAX as ETCD_VALUE_BYTES_MAX
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import TxnRequest
 from ostraka_server.commands.bounds import Bounds, after_prefix

@@ -155,6 +155,7 @@ def encode_result(to: Answer, result: Result | OperationResult) -> None:
         to.commit.attempt.CopyFrom(result.attempt)
         to.commit.others.CopyFrom(result.others)
         to.commit.members.extend(result.members)
+        to.commit.time = result.time
         for operation_result in result.results:
             encode_result(to.commit.results.add(), operation_result)
     elif isinstance(result, Rejected):
@@ -216,7 +217,9 @@ def decode_result(answer: Answer) -> Result | OperationResult:
         case "commit":
             commit = answer.commit
             results = [cast(OperationResult, decode_result(saved)) for saved in commit.results]
-            return CommitResult(commit.revision, commit.attempt, results, commit.others, tuple(commit.members))
+            return CommitResult(
+                commit.revision, commit.attempt, results, commit.others, tuple(commit.members), commit.time
+            )
         case "refused":
             error = answer.refused
             return Rejected(

@@ -103,6 +103,8 @@ class CommitResult(NamedTuple):
     others: Others
     members: Sequence[int] = ()
     """For a batch, the index of the transaction to which each result belongs."""
+    time: int = 0
+    """The logical time of the commit, which is the transaction's time in all its shards."""
 
 
 class OutcomeResult(NamedTuple):

@@ -17,6 +17,7 @@ from ostraka.v1.backup_pb2 import DescribeShardRequest, ExportLeasesRequest, Hol
 from ostraka.v1.exchange_pb2 import AgeLeasesRequest, PinRequest, TxnsRequest
 from ostraka.v1.lease_pb2 import GrantRequest, LeaseKeysRequest, LeasesRequest, RenewRequest, RevokeRequest
 from ostraka.v1.reservation_pb2 import ReservationRequest, ReservedKey, ReserveRequest
+from ostraka.v1.snapshot_pb2 import CutRequest, SnapshotRequest
 from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
 from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.commands.bounds import Bounds, after_prefix, enclosing, key_bounds
@@ -132,7 +133,16 @@ def of_delete(request: kv.DeleteRequest) -> Iterator[Span]:
 
 
 def of_gets(request: kv.GetsRequest) -> Iterator[Span]:
-    return (Span(KEYS, key, key + b"\0", reads=True, isolated=True) for key in request.keys)
+    is_current = not request.revision
+    return (Span(KEYS, key, key + b"\0", reads=True, isolated=is_current) for key in request.keys)
+
+
+def of_snapshot(request: SnapshotRequest) -> Iterator[Span]:
+    return (Span(KEYS, keys.start, keys.end or None, reads=True) for keys in request.ranges)
+
+
+def of_cut(request: CutRequest) -> Iterator[Span]:
+    yield Span(KEYS, request.start, request.end or None, reads=True, isolated=True)
 
 
 def of_puts(request: kv.PutsRequest) -> Iterator[Span]:

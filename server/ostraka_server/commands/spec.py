@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 
 from google.protobuf.message import Message
 
-from ostraka._shared.priorities import Priority, priority_of_request
+from ostraka._protocol.priorities import Priority, priority_of_request
 from ostraka_server.commands.bounds import Bounds
 from ostraka_server.commands.growth import Growth
 from ostraka_server.commands.results import Rejected
@@ -113,7 +113,7 @@ class CommandSpec(Generic[R]):
     level: Level = Level.FIRST
     """The lowest feature level at which a shard accepts the command."""
     feature: str = ""
-    """The command's name for users, such as "a lease", in the error that says that it needs a cluster upgrade."""
+    """For a command above the level `MINIMUM`, its name for users in the error that asks for a cluster upgrade."""
     internal: bool = False
     """Whether only nodes, and not clients, may send this command. This is true of the steps of two-phase commit."""
     while_closed: bool = False

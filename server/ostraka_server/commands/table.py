@@ -21,6 +21,7 @@ from ostraka.v1 import lock_pb2 as lock
 from ostraka.v1 import reservation_pb2 as reservation
 from ostraka.v1 import restore_pb2 as restore
 from ostraka.v1 import session_pb2 as session
+from ostraka.v1 import snapshot_pb2 as snapshot
 from ostraka.v1 import transaction_pb2 as transaction
 from ostraka.v1 import watch_pb2 as watch
 from ostraka.v1.exchange_pb2 import AgeLeasesRequest, BatchRequest, Command, PinRequest, TxnsRequest
@@ -83,9 +84,8 @@ GETS = CommandSpec(
     kv.GetsRequest,
     spans=spans.of_gets,
     custom_bounds=spans.many_keys_bounds,
-    check=validation.check_keys,
+    check=validation.check_gets,
     check_limits=validation.limit_gets,
-    cross_shard=CrossShard.MERGE,
     read_only=always,
     any_replica=True,
     size=lambda request: len(request.keys),
@@ -134,7 +134,6 @@ UPDATE = CommandSpec(
     check=validation.check_update,
     check_limits=validation.limit_put,
     level=Level.UPDATES,
-    feature="incrementing a key, or keeping or changing its expiry",
     batchable=lambda request: not request.prev_kv,
 )
 INCREMENT = CommandSpec(
@@ -148,7 +147,6 @@ INCREMENT = CommandSpec(
     check=validation.check_increment,
     check_limits=validation.limit_key,
     level=Level.BOUNDED_COUNTERS,
-    feature="an increment with min or max",
     batchable=always,
     counted_as="update",
 )
@@ -160,7 +158,6 @@ TTL = CommandSpec(
     check=validation.check_key,
     check_limits=validation.limit_key,
     level=Level.UPDATES,
-    feature="reading a key's time to live",
     read_only=always,
 )
 DELETE = CommandSpec(
@@ -199,12 +196,11 @@ _TXNS = _shared(
     size=lambda request: len(request.txns),
     counted_as="txn",
 )
-TXNS = CommandSpec("txns", TxnsRequest, level=Level.TXN_BATCHES, feature="a batch of transactions", **_TXNS)
+TXNS = CommandSpec("txns", TxnsRequest, level=Level.TXN_BATCHES, **_TXNS)
 CROSS_SHARD_TXNS = CommandSpec(
     "cross_shard_txns",
     TxnsRequest,
     level=Level.CROSS_SHARD_BATCHES,
-    feature="a batch of cross-shard transactions",
     cross_shard=CrossShard.COORDINATE,
     **_TXNS,
 )
@@ -216,10 +212,31 @@ CHANGES = CommandSpec(
     check=validation.check_changes,
     check_limits=validation.limit_changes,
     level=Level.WATCHES,
-    feature="a watch",
     read_only=always,
     any_replica=True,
     long_poll=always,
+)
+
+# Snapshots. They need no feature level, because a shard without a logical clock reports that in its response.
+
+SNAPSHOT = CommandSpec(
+    "snapshot",
+    snapshot.SnapshotRequest,
+    spans=spans.of_snapshot,
+    check=validation.check_snapshot,
+    check_limits=validation.limit_snapshot,
+    cross_shard=CrossShard.MERGE,
+    read_only=always,
+    any_replica=True,
+)
+CUT = CommandSpec(
+    "cut",
+    snapshot.CutRequest,
+    spans=spans.of_cut,
+    internal=True,
+    cross_shard=CrossShard.REPLAN,
+    read_only=always,
+    any_replica=True,
 )
 
 # Reservations
@@ -228,7 +245,6 @@ _RESERVATION = _shared(
     check=reservation_validation.check,
     check_limits=reservation_validation.limit,
     level=Level.RESERVATIONS,
-    feature="a reservation",
     cross_shard=CrossShard.MERGE,
     read_only=always,
 )
@@ -267,7 +283,6 @@ PIN = CommandSpec(
     check=validation.check_key,
     check_limits=validation.limit_key,
     level=Level.ETCD,
-    feature="etcd's API",
     while_closed=True,
 )
 
@@ -283,10 +298,9 @@ LEASED_PUT = CommandSpec(
     check=validation.check_leased_put,
     check_limits=lambda request, limits: validation.limit_put(request.put, limits),
     level=Level.LEASES,
-    feature="a key with a lease or a ttl",
     batchable=lambda request: not request.put.prev_kv,
 )
-_LEASE = _shared(uses_leases=always, check_limits=validation.limit_key, level=Level.LEASES, feature="a lease")
+_LEASE = _shared(uses_leases=always, check_limits=validation.limit_key, level=Level.LEASES)
 _LEASE_WRITE = _shared(**_LEASE, routing=Routing.PLACEMENT_KEY, batchable=always)
 GRANT = CommandSpec("grant", lease.GrantRequest, spans=spans.of_grant, check=validation.check_grant, **_LEASE_WRITE)
 RENEW = CommandSpec(
@@ -306,7 +320,6 @@ AGE_LEASES = CommandSpec(
     check=validation.check_age_leases,
     check_limits=validation.limit_key,
     level=Level.AGED_LEASES,
-    feature="advancing the time",
 )
 REVOKE = CommandSpec(
     "revoke",
@@ -325,7 +338,7 @@ CREATE_LEASE = CommandSpec(
     spans=spans.of_grant,
     check=validation.check_grant,
     counted_as="grant",
-    **_LEASE_WRITE | _shared(level=Level.ETCD, feature="a grant that rejects an existing lease"),
+    **_LEASE_WRITE | _shared(level=Level.ETCD),
 )
 LEASE_KEYS = CommandSpec(
     "lease_keys",
@@ -334,12 +347,12 @@ LEASE_KEYS = CommandSpec(
     check=lambda request: validation.check_lease(request) or validation.check_key(request),
     read_only=always,
     counted_as="leases",
-    **_LEASE | _shared(level=Level.ETCD, feature="listing all keys of a lease"),
+    **_LEASE | _shared(level=Level.ETCD),
 )
 
 # Locks
 
-_LOCK = _shared(check_limits=validation.limit_name, level=Level.LEASES, feature="a lock")
+_LOCK = _shared(check_limits=validation.limit_name, level=Level.LEASES)
 _LOCK_WRITE = _shared(**_LOCK, batchable=always)
 ACQUIRE = CommandSpec(
     "acquire",
@@ -394,7 +407,6 @@ TOKEN_FLOOR = CommandSpec(
     check=validation.check_token_floor,
     check_limits=validation.limit_name,
     level=Level.TOKEN_BASE,
-    feature="a token floor",
 )
 
 # Backups
@@ -403,7 +415,6 @@ _BACKUP = _shared(
     check=validation.check_key,
     check_limits=validation.limit_key,
     level=Level.BACKUPS,
-    feature="a backup",
     read_only=always,
 )
 HOLD = CommandSpec("hold", backup.HoldRequest, spans=spans.of_shard_key, **_BACKUP)
@@ -480,7 +491,6 @@ FENCED = CommandSpec(
     check=validation.check_fenced,
     check_limits=_limit_fenced,
     level=Level.LEASES,
-    feature="a fenced write",
     cross_shard=CrossShard.TRANSACTION,
     batchable=_is_batchable_inside,
 )
@@ -495,13 +505,12 @@ BATCH = CommandSpec(
     check=_check_batch,
     check_limits=lambda request, limits: _validate_each(request.commands[:], limits),
     level=Level.LEASES,
-    feature="a batch of commands",
     size=lambda request: len(request.commands),
 )
 
 # The steps of a restore
 
-_RESTORE = _shared(spans=spans.of_restore, level=Level.RESTORES, feature="a restore", while_closed=True)
+_RESTORE = _shared(spans=spans.of_restore, level=Level.RESTORES, while_closed=True)
 _RESTORE_CONTROL = _shared(**_RESTORE, growth=adds_nothing, check_limits=validation.limit_key)
 RESTORE_STATE = CommandSpec(
     "restore_state",
@@ -532,15 +541,13 @@ RESTORE_RESET = CommandSpec(
     restore.RestoreResetRequest,
     check=restore_validation.check_begin,
     deletes_ranges=always,
-    **_RESTORE_CONTROL | _shared(level=Level.ETCD_IMPORT, feature="an import from etcd"),
+    **_RESTORE_CONTROL | _shared(level=Level.ETCD_IMPORT),
 )
 RESTORE_WRITES = RESTORE_BEGIN, RESTORE_IMPORT, RESTORE_FINISH, RESTORE_CANCEL, RESTORE_RESET
 
 # The steps of two-phase commit
 
-_STEP = _shared(
-    level=Level.TRANSACTIONS, feature="a cross-shard transaction", internal=True, cross_shard=CrossShard.REPLAN
-)
+_STEP = _shared(level=Level.TRANSACTIONS, internal=True, cross_shard=CrossShard.REPLAN)
 _STEP_WITH_PART = _shared(
     **_STEP,
     spans=lambda request: spans.of_part(request.part),

@@ -11,6 +11,7 @@ transactions are *simple*.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from itertools import pairwise
 from typing import Any, Protocol
 
 from ostraka.v1 import common_pb2
@@ -21,6 +22,7 @@ from ostraka.v1.lease_pb2 import GrantRequest, LeaseKeysRequest, RenewRequest, R
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
 from ostraka.v1.reservation_pb2 import ReservedKey
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
+from ostraka.v1.snapshot_pb2 import SnapshotRequest
 from ostraka.v1.transaction_pb2 import Part
 from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.commands.bounds import FROM_KEY_ON
@@ -143,6 +145,22 @@ def check_keys(request: kv.GetsRequest | kv.PutsRequest) -> Rejected | None:
     if not 0 < len(keys) <= KEYS_TOGETHER_MAX:
         return invalid(f"the request must have 1 to {KEYS_TOGETHER_MAX} keys; got {len(keys)}")
     return None if all(keys) else invalid("a key is empty: every key in the batch needs at least one byte")
+
+
+def check_gets(request: kv.GetsRequest) -> Rejected | None:
+    if request.revision and request.unconfirmed:
+        return invalid("revision and unconfirmed are both set: set only one of them")
+    return check_keys(request)
+
+
+def check_snapshot(request: SnapshotRequest) -> Rejected | None:
+    ranges = request.ranges
+    if not 0 < len(ranges) <= KEYS_TOGETHER_MAX:
+        return invalid(f"the request must have 1 to {KEYS_TOGETHER_MAX} ranges; got {len(ranges)}")
+    have_keys = all(keys.start and (not keys.end or keys.start < keys.end) for keys in ranges)
+    if not (have_keys and all(left.end and left.end <= right.start for left, right in pairwise(ranges))):
+        return invalid("a range is empty or out of order: pass ascending ranges that do not overlap")
+    return None
 
 
 def check_puts(request: kv.PutsRequest) -> Rejected | None:
@@ -348,6 +366,11 @@ def limit_range(request: _Ranged, limits: Limits) -> Rejected | None:
     """
     end_bytes = len(request.range_end)
     return _limit_bytes(max(len(request.key), end_bytes), 0, limits, key_allowance=1 if end_bytes else 0)
+
+
+def limit_snapshot(request: SnapshotRequest, limits: Limits) -> Rejected | None:
+    longest = max(max(len(keys.start), len(keys.end)) for keys in request.ranges)
+    return _limit_bytes(longest, 0, limits, key_allowance=1)
 
 
 def limit_changes(request: ChangesRequest, limits: Limits) -> Rejected | None:

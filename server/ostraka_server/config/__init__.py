@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, fields
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, fields, replace
 from itertools import combinations
 from pathlib import Path
 from typing import Annotated, Literal
 
+from ostraka._protocol.certificate_names import NODE_NAME
 from ostraka_server.config.derived import derived_limits, etcd_limit_warning
 from ostraka_server.config.parsers import (
     REPLICA_PORT,
@@ -97,6 +98,11 @@ def _advertise(listen_setting: str, *, is_optional: bool = False) -> About:
     return About(meaning, parse=parse_address_or_empty if is_optional else Address.parse, default=listen_setting)
 
 
+def _remote(addresses: Iterable[Address]) -> list[Address]:
+    """Return the listen addresses to which other hosts may be able to connect."""
+    return [address for address in addresses if address.host != "localhost" and not is_loopback(address.host)]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
     """The complete configuration of one node.
@@ -111,7 +117,7 @@ class Config:
     5. One request fits in the limit on bytes in flight, and Exchange streams cannot use up all RPCs.
     6. Every request reaches its deadline before its stream is closed because of the connection's age.
     7. A certificate is configured together with its key and the CA of the other nodes. With `require_tls`, either
-       there is a certificate or every port listens on a loopback address. Automatic admission has a certificate.
+       there is a certificate, or only the HTTP port is open to other hosts. Automatic admission has a certificate.
     """
 
     cluster: Annotated[
@@ -125,8 +131,8 @@ class Config:
     members: Annotated[
         tuple[Member, ...],
         About(
-            "The nodes that form a new cluster, including this one. Without join, they form it as soon as all of them "
-            "run. With join, this setting is optional, and they form it only when you run `ostraka init`. Write "
+            "The nodes of which `ostraka init` forms a new cluster, including this one. With join, this setting is "
+            "optional. Write "
             "NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,... or, in the file, one [[members]] table per node with the keys "
             "node, replica_address and client_address. Once the cluster is formed, this only provides addresses.",
             parse=parse_members,
@@ -137,8 +143,8 @@ class Config:
         tuple[Address, ...],
         About(
             "Replica addresses of nodes of an existing cluster. Write HOST:PORT,... or, in the file, a list. The "
-            "default port is 7501, and every address of a DNS name is tried. With this setting, a node with an empty "
-            "data directory asks to be admitted, and never forms a cluster automatically.",
+            "default port is 7501, and every address of a DNS name is tried. A node with an empty data directory asks "
+            "these nodes, and those in members, to admit it.",
             parse=parse_join,
             default="none",
         ),
@@ -185,8 +191,8 @@ class Config:
     data_browser: Annotated[
         bool,
         About(
-            "Add a read-only view of keys, values and queues to the status page. Without access control, anyone who "
-            "can reach the HTTP port can then read all data."
+            "Add a read-only view of keys, values and queues to the status page. It admits the same callers as the "
+            "client port."
         ),
     ] = False
     data_browser_hosts: Annotated[
@@ -205,9 +211,14 @@ class Config:
         ),
     ] = "builtin"
     reflection: Annotated[bool, About("Serve gRPC reflection, so that grpcurl works without .proto files.")] = True
-    require_tls: Annotated[bool, About("Do not start without TLS unless every port listens on a loopback address.")] = (
-        False
-    )
+    require_tls: Annotated[
+        bool,
+        About(
+            "Serve no strangers: ports for clients and nodes need TLS unless they listen on a loopback address, and "
+            "callers on other hosts need a token or a client certificate. With false, anyone who can reach the node "
+            "can read and change all data, unless tls.client_ca or access control prevents it."
+        ),
+    ] = True
     split_at: Annotated[
         tuple[bytes, ...],
         About(
@@ -254,6 +265,10 @@ class Config:
             if getattr(self, f"advertise_{kind}") in (SAME_AS_LISTEN, None):
                 object.__setattr__(self, f"advertise_{kind}", getattr(self, f"listen_{kind}"))
 
+        # Otherwise every certificate of a company's CA would count as a node.
+        if self.require_tls and self.tls.cert and not self.tls.node_names and _remote(self._listen_addresses.values()):
+            object.__setattr__(self, "tls", replace(self.tls, node_names=(NODE_NAME,)))
+
         checks = (
             self._address_problems,
             self._member_problems,
@@ -287,10 +302,14 @@ class Config:
         return [address for address in addresses if address is not None]
 
     @property
+    def remote_client_ports(self) -> list[Address]:
+        """The addresses in `client_ports` to which other hosts can connect."""
+        return _remote(self.client_ports)
+
+    @property
     def open_to_others(self) -> list[Address]:
-        """The listen addresses at which other hosts can connect without TLS."""
-        addresses = [] if self.tls.cert else self._listen_addresses.values()
-        return [address for address in addresses if address.host != "localhost" and not is_loopback(address.host)]
+        """The ports for clients and nodes to which other hosts can connect without TLS."""
+        return [] if self.tls.cert else _remote([*self.client_ports, self.listen_replica])
 
     @property
     def _listen_addresses(self) -> dict[str, Address]:
@@ -360,7 +379,11 @@ class Config:
             )
         if self.require_tls and self.open_to_others:
             ports = ", ".join(map(str, self.open_to_others))
-            yield f"require_tls does not allow listening on {ports} without TLS: set tls.cert, tls.key and tls.ca"
+            yield (
+                f"require_tls does not allow listening on {ports} without TLS: set tls.cert, tls.key, tls.ca and "
+                "tls.client_ca (see `ostraka docs tls`), or, if anyone on this network may read and change all data, "
+                "set require_tls = false"
+            )
 
     def _limit_problems(self) -> Iterator[str]:
         paxos = self.paxos

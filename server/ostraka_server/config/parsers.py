@@ -10,8 +10,8 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple, Self, TypeGuard
 
-from ostraka.parsing import addresses, paths
-from ostraka.parsing.text import check_unquoted
+from ostraka._util.parsing import addresses, paths
+from ostraka._util.parsing.text import check_unquoted
 from ostraka_server.config.settings import nearest
 
 REPLICA_PORT = 7501

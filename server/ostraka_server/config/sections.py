@@ -463,16 +463,17 @@ class Tls:
         About(
             "A certificate from tls.ca counts as a node only if its common name or one of its DNS names is in this "
             "list. Write NAME,... or, in the file, a list. A * matches any characters except dots. `ostraka certs` "
-            "gives every node the name node.ostraka.internal. If the list is empty, every name is allowed.",
+            "gives every node the name node.ostraka.internal, which is the default. Every name is allowed by default "
+            "only if require_tls is false, or if all ports listen on loopback addresses.",
             parse=parse_name_patterns,
-            default="none",
+            default="node.ostraka.internal",
         ),
     ] = ()
     client_ca: Annotated[
         Path | None,
         _file(
             "PEM file with the certificates of the CAs that sign client certificates. If set, the client port "
-            "requires a certificate (mutual TLS)."
+            "requires a certificate (mutual TLS), and the status page a certificate or a token."
         ),
     ] = None
     http_ca: Annotated[

@@ -16,10 +16,11 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, get_args, get_origin, get_type_hints
 
-from ostraka.parsing import words
-from ostraka.parsing.durations import duration
-from ostraka.parsing.numbers import size, whole_number
-from ostraka.parsing.text import as_utf8, check_unquoted
+from ostraka._util.parsing import words
+from ostraka._util.parsing.decoding import decoded
+from ostraka._util.parsing.durations import duration
+from ostraka._util.parsing.numbers import size, whole_number
+from ostraka._util.parsing.text import check_unquoted
 
 ENV_PREFIX = "OSTRAKA_"
 
@@ -191,7 +192,7 @@ def nearest(name: str, known: Collection[str]) -> str:
 
 def _load(file: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(as_utf8(file.read_bytes()).decode())
+        return tomllib.loads(decoded(file.read_bytes()))
     except OSError as error:
         raise ConfigError(f"cannot read {file}: {error.strerror}") from error
     except (ValueError, RecursionError) as error:  # Deeply nested lists raise RecursionError.

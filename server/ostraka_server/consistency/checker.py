@@ -7,12 +7,12 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
-from ostraka.clock import Clock, WallClock
-from ostraka.transport import Transport
-from ostraka.transport.identity import OneCluster
+from ostraka._transport import Transport
+from ostraka._transport.identity import OneCluster
+from ostraka._util.clock import Clock, WallClock
 from ostraka.v1.check_pb2 import CompareRangeRequest, CompareRangeResponse
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls.errors import LevelRejection, RequestFailed
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.config import Config
 from ostraka_server.consistency import saved
 from ostraka_server.consistency.comparison import Comparer
@@ -28,7 +28,6 @@ from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.disk.store import Store
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.levels import Level
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
@@ -61,7 +60,6 @@ class Checker:
         clients: Transport,
         clock: Clock,
         wall: WallClock,
-        rejection: LevelRejection,
         round_trip_to: Callable[[str], float | None],
     ) -> None:
         """Create the checker, and load its saved state. `clients` carries RPCs to the other nodes."""
@@ -71,8 +69,7 @@ class Checker:
         self._storage = storage
         self._runner = storage.runner("checks")
         self._clock = clock
-        self._rejection = rejection
-        hasher = RangeHasher(replicas.hosted, config.limits.bite_rows, clock, rejection)
+        hasher = RangeHasher(replicas.hosted, config.limits.bite_rows, clock)
         self.nodes = Nodes(
             hasher,
             Scrubber(replicas.hosted, clock),
@@ -110,8 +107,6 @@ class Checker:
             return await self.nodes.compare(node, request, timeout_s)
         if (hosted := self._hosted.get(request.shard)) is None:
             raise unavailable(f"the node has no replica of {shard_name(request.shard)}")
-        if hosted.group.has_state and hosted.group.machine.level < Level.ROW_HASHES:
-            raise RequestFailed(self._rejection("comparing the rows of replicas", Level.ROW_HASHES))
         result = await self._comparer.compare(hosted, request.start, by_checksums=request.by_checksums)
         if isinstance(result, Reply):
             raise RequestFailed(result)

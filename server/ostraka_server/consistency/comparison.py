@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from math import ceil
 from typing import NamedTuple
 
-from ostraka._shared import row_hash
-from ostraka._shared.transfer_size import TransferSize, batch_target_s
-from ostraka.clock import Clock
+from ostraka._protocol import row_hash
+from ostraka._protocol.transfer_size import TransferSize, batch_target_s
+from ostraka._util.clock import Clock
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
@@ -21,7 +21,6 @@ from ostraka_server.calls.errors import as_reply
 from ostraka_server.consistency.hashing import KEYS_MAX, unavailable
 from ostraka_server.consistency.remote import Nodes
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.row_check import Verdicts, majority_value
 from ostraka_server.values import ReplicaId, RowSum
@@ -127,14 +126,13 @@ class Comparer:
     ) -> Comparison | Reply:
         """Compare a prefix of a range on all nodes except `skipped`. Return an error if no voter has hashed it.
 
-        With `by_checksums`, the replicas read no values if the group's feature level allows that, and they hash only a
-        range whose row sums differ. `limit` replaces `RANGE_KEYS`, and `timeout_s` applies to each hash.
+        With `by_checksums`, the replicas read no values, and they hash only a range whose row sums differ.
+        `limit` replaces `RANGE_KEYS`, and `timeout_s` applies to each hash.
         """
-        level = hosted.group.machine.level
         limit = limit or RANGE_KEYS
         request = HashRangeRequest(shard=hosted.group.id, start=start, end=end, limit=limit)
-        request.by_checksums = by_checksums and level >= Level.CHECKSUM_HASHES
-        request.by_sums = request.by_checksums and level >= Level.ROW_SUMS and len(hosted.check.nodes) > 1
+        request.by_checksums = by_checksums
+        request.by_sums = by_checksums and len(hosted.check.nodes) > 1
         # With many differences, each long range would be summed only to hash its beginning.
         if request.by_sums and not hosted.check.rows.mismatches:
             request.limit = min(SUMMED_RANGE_FACTOR * limit, KEYS_MAX)
@@ -246,9 +244,6 @@ class Comparer:
             raise unavailable(f"another node is running under the name {node}")
         if page.epoch != epoch:
             raise unavailable("the voters changed during the comparison")
-        # A node before 0.5 ignores the request for checksums. Its hash must not be mistaken for a mismatch.
-        if (page.by_checksums, page.by_sums) != (request.by_checksums, request.by_sums):
-            raise unavailable(f"node {node} runs an older release than its shard needs: upgrade it")
         return page
 
 

@@ -6,13 +6,12 @@ Until then, the replica is an *unconfirmed copy*, which may merely repeat an err
 
 from __future__ import annotations
 
-from ostraka._shared.waiting import Backoff
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import Backoff
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.config.sections import Check
 from ostraka_server.consistency.comparison import Comparer
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.levels import Level
 
 VOTER_RETRY = Backoff(0.1, 60.0)
 """The pauses before a voter compares a range again that it could not confirm."""
@@ -23,7 +22,7 @@ LEARNER_RETRY = Backoff(0.1, 2.0)
 
 def needs_confirmation(hosted: HostedGroup) -> bool:
     """Return whether a replica is an unconfirmed copy whose rows can be compared now."""
-    return hosted.has_own_store and hosted.is_unconfirmed and hosted.group.machine.level >= Level.ROW_HASHES
+    return hosted.has_own_store and hosted.is_unconfirmed
 
 
 class Confirmer:

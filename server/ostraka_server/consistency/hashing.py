@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from ostraka._shared import row_hash
-from ostraka.clock import Clock
+from ostraka._protocol import row_hash
+from ostraka._util.clock import Clock
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition
-from ostraka_server.calls.errors import LevelRejection, RequestFailed
+from ostraka_server.calls.errors import RequestFailed, below_minimum_level
 from ostraka_server.commands.results import Rejected
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import FIRST_EPOCH
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.levels import Level
+from ostraka_server.levels import MINIMUM
 from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.walk import Walk
@@ -36,14 +36,11 @@ _NO_STATE = "the replica is verifying its store, or is waiting for a snapshot"
 class RangeHasher:
     """Serves `HashRange` for the replicas of one node. Concurrent requests take turns, one step at a time."""
 
-    def __init__(
-        self, hosted: Mapping[int, HostedGroup], step_rows: int, clock: Clock, rejection: LevelRejection
-    ) -> None:
+    def __init__(self, hosted: Mapping[int, HostedGroup], step_rows: int, clock: Clock) -> None:
         """Create the hasher. `hosted` is a live mapping by group number."""
         self._hosted = hosted
         self._step_rows = step_rows
         self._clock = clock
-        self._rejection = rejection
         self._step_lock = asyncio.Lock()
 
     async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse:
@@ -53,8 +50,8 @@ class RangeHasher:
         if hosted is None:
             raise unavailable(f"the node has no replica of {shard_name(request.shard)}")
         await self._catch_up(hosted, request, deadline)
-        if hosted.group.machine.level < Level.ROW_HASHES:
-            raise RequestFailed(self._rejection("hashing the rows of a replica", Level.ROW_HASHES))
+        if hosted.group.machine.level < MINIMUM:
+            raise RequestFailed(below_minimum_level())
         try:
             return await self._hash(hosted, request, deadline)
         except DamagedStore as damage:

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from google.protobuf.message import Message
 
+from ostraka._transport import COMPARE_RANGE, HASH_RANGE, SCRUB_REPLICA, Method, Response, Transport, TransportError
 from ostraka.errors import Status
-from ostraka.transport import COMPARE_RANGE, HASH_RANGE, SCRUB_REPLICA, Method, Response, Transport, TransportError
 from ostraka.v1.check_pb2 import (
     CompareRangeRequest,
     CompareRangeResponse,
@@ -22,7 +22,6 @@ from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.consistency.hashing import RangeHasher, shard_name, unavailable
 from ostraka_server.consistency.scrubs import Scrubber
 from ostraka_server.gateway.routing import RoutingTable
-from ostraka_server.levels import Level
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
@@ -100,9 +99,6 @@ class Nodes:
         try:
             return await method.call(self._clients, address, request, timeout_s * TIMEOUT_SHARE)
         except TransportError as failed:
-            if failed.error.code == Status.UNIMPLEMENTED:
-                level = Level.ROW_SUMS if method.path == SCRUB_REPLICA.path else Level.ROW_HASHES
-                raise RequestFailed(errors.needs_upgrade(f"checking the replicas of node {node}", level)) from None
             if failed.error.detail.reason and failed.error.code != Status.DEADLINE_EXCEEDED:
                 raise RequestFailed(Reply(error=failed.error)) from None
             raise unavailable(f"node {node} did not respond at {address}: {failed}") from None

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.consistency.comparison import Comparer
 from ostraka_server.hosting.hosted_group import HostedGroup

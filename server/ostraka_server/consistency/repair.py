@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from ostraka._shared.waiting import until
-from ostraka.clock import Clock, WallClock
+from ostraka._util.clock import Clock, WallClock
+from ostraka._util.waiting import until
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.config.sections import Check as CheckSettings

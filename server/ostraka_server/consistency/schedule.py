@@ -6,12 +6,11 @@ import logging
 from collections.abc import Iterable
 from math import inf
 
-from ostraka.clock import Clock, WallClock
+from ostraka._util.clock import Clock, WallClock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.config.sections import Check
 from ostraka_server.consistency.comparison import Comparer
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 
 START_DELAY_S = 300.0
@@ -47,8 +46,7 @@ class CheckSchedule:
         group = hosted.group
         # A time in the future comes from a wrong clock, and must not postpone the comparison without a bound.
         is_old = abs(self._wall.unix_ms() - hosted.check.rows.compared_at_ms) >= self._settings.interval_ms
-        can_compare = group.replica.serving and group.machine.level >= Level.ROW_HASHES
-        return is_old and can_compare and self._clock.now() >= self._retry_at.get(group.id, -inf)
+        return is_old and group.replica.serving and self._clock.now() >= self._retry_at.get(group.id, -inf)
 
     async def compare(self, hosted: HostedGroup) -> None:
         """Continue a group's comparison until it is complete, a voter fails, or this replica no longer leads."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.check_pb2 import ScrubReplicaRequest, ScrubReplicaResponse
 from ostraka_server.consistency.hashing import POLL_S
 from ostraka_server.hosting.hosted_group import HostedGroup

@@ -5,26 +5,20 @@ Range reads and reservations have their own modules, `ranges.py` and `reservatio
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterator, Sequence
-from functools import partial
+from collections.abc import Iterator
 from heapq import merge
 from itertools import islice
 from operator import attrgetter
 from typing import Any, Final, cast
 
-from ostraka._shared.outcomes import set_outcome
+from ostraka.errors import set_outcome
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka.v1.kv_pb2 import GetsRequest
 from ostraka.v1.lease_pb2 import LeaseInfo
 from ostraka.v1.lock_pb2 import LocksResponse
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
-from ostraka_server.calls import errors
-from ostraka_server.calls.call import Call
 from ostraka_server.calls.lease_responses import KEYS_PER_LEASE_MAX, page_size
 from ostraka_server.commands.table import (
     CLOSE,
-    GETS,
     LEASES,
     LOCKS,
     RANGE,
@@ -32,85 +26,12 @@ from ostraka_server.commands.table import (
     RELEASE_RESERVATION,
     RENEW_RESERVATION,
     RESERVE,
+    SNAPSHOT,
 )
 from ostraka_server.coordination.ranges import merge_range
 from ostraka_server.coordination.reservations import merge_renew_or_release, merge_reserve
 from ostraka_server.coordination.scatter import Merges, Scatter, fan_out
-from ostraka_server.gateway.routing import Shard
-
-SLOW_SHARD_S: Final = 0.1
-"""How long a batch of gets waits for its other shards after the first shard has replied."""
-
-SLOW_SHARD_SHARE: Final = 0.25
-"""The maximum fraction of its remaining time that a cross-shard batch of gets waits for slow shards.
-
-The client needs the rest of the time for its retry.
-"""
-
-
-async def merge_gets(scatter: Scatter) -> Reply:
-    """Read a batch of keys from several shards.
-
-    The reply has no status per key. If a shard fails, is slow or fills the reply, the whole batch is therefore
-    rejected, and the client sends one batch per shard. That keeps one shard from delaying the keys of the others.
-    Only older SDKs send batches that span shards.
-    """
-    gets = scatter.call.parsed.gets
-    if not gets.any_shards:
-        return errors.several_shards(GETS.name, [shard.shard for shard in scatter.shards])
-
-    batch = _GetsBatch(scatter)
-    await fan_out(map(batch.read, _keys_by_shard(sorted(gets.keys), scatter.shards)))
-    batch.reply.range.count = scatter.call.size
-    return batch.reply
-
-
-class _GetsBatch:
-    """Collects the shards' replies to a batch of gets, or rejects its call without waiting for the remaining ones."""
-
-    def __init__(self, scatter: Scatter) -> None:
-        self.reply = Reply()
-        self._scatter = scatter
-        self._call = scatter.call
-        self._bytes_left = scatter.bytes_max
-
-    async def read(self, keys: Sequence[bytes]) -> None:
-        """Read the sorted keys of one shard into `reply`, and limit the time that the other shards may still take."""
-        gets = self._call.parsed.gets
-        request = GetsRequest(keys=keys, takes_columns=gets.takes_columns, unconfirmed=gets.unconfirmed)
-        part = await self._scatter.send(request, may_wait=False)
-        self._bytes_left -= part.ByteSize()
-        if part.HasField("error") or part.range.more or self._bytes_left < 0:
-            _reject_gets(self._call)
-            return
-
-        # The header is that of the first key's shard.
-        has_first_key = keys[0] <= gets.keys[0] <= keys[-1]
-        if not has_first_key:
-            part.range.ClearField("header")
-            part.range.read_revision = 0
-        self.reply.MergeFrom(part)
-
-        # The timer needs no cancellation, because a call ignores every reply after its first.
-        clock = self._scatter.clock
-        now = clock.now()
-        wait_s = min(SLOW_SHARD_S, SLOW_SHARD_SHARE * (self._call.deadline - now))
-        clock.call_at(now + wait_s, partial(_reject_gets, self._call))
-
-
-def _reject_gets(call: Call) -> None:
-    call.is_shared = True  # The metrics count its keys when the client sends them again.
-    why = "the shards of these keys cannot all respond immediately: send a separate request for each shard"
-    call.respond(errors.invalid(why))
-
-
-def _keys_by_shard(keys: Sequence[bytes], shards: Sequence[Shard]) -> Iterator[Sequence[bytes]]:
-    """Yield those of the sorted `keys` that are in each shard. Shards without any are left out."""
-    for shard in shards:
-        first = bisect_left(keys, shard.start)
-        last = bisect_left(keys, shard.end) if shard.end else len(keys)
-        if first < last:
-            yield keys[first:last]
+from ostraka_server.coordination.snapshots import merge_snapshot
 
 
 async def merge_locks(scatter: Scatter) -> Reply:
@@ -205,7 +126,7 @@ def _copy_for_each_shard(scatter: Scatter) -> Iterator[Any]:
 
 MERGES: Final[Merges] = {
     RANGE: merge_range,
-    GETS: merge_gets,
+    SNAPSHOT: merge_snapshot,
     LOCKS: merge_locks,
     LEASES: merge_leases,
     REGISTER: merge_sessions,

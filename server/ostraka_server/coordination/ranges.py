@@ -17,8 +17,8 @@ from itertools import pairwise
 from math import inf
 from typing import Final
 
-from ostraka.clock import next_turn
-from ostraka.v1.common_pb2 import SERIALIZABLE, Position
+from ostraka._util.clock import next_turn
+from ostraka.v1.common_pb2 import LINEARIZABLE, SERIALIZABLE, Position
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import (
     BY_CREATE_REVISION,
@@ -30,10 +30,10 @@ from ostraka.v1.kv_pb2 import (
     RangeResponse,
 )
 from ostraka_server.calls import errors
-from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.bounds import FROM_KEY_ON, key_bounds
 from ostraka_server.commands.clipping import clipped
 from ostraka_server.coordination.scatter import Scatter, ShardSplit, Slice, split
-from ostraka_server.disk.log import MAX_GROUPS
+from ostraka_server.coordination.snapshots import PARTS_MAX, take_snapshot
 from ostraka_server.machine.mvcc.range_scan import ROW_ENCODING_BYTES, order_of
 from ostraka_server.machine.mvcc.stepwise import Steps
 
@@ -42,6 +42,8 @@ _REVISION_FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_
 _ANY_REVISION: Final = 1 << 64
 """A revision above all others. As the shared revision of some shards, it makes every revision valid."""
 
+_UNREACHED_REVISION: Final = (1 << 63) - 1
+
 MERGED_PER_STEP = 4096
 """The number of rows that are merged before other requests run. A page can have ten times as many."""
 
@@ -49,15 +51,15 @@ MERGED_PER_STEP = 4096
 async def merge_range(scatter: Scatter) -> Reply:
     """Read one page of a range that spans shards, or that names a position.
 
-    A read in key order first pins the revision of every shard's part, and then reads only as many parts as fill the
-    page. A read in any other order needs the first rows of all parts.
+    A read that has no position yet gets that of a snapshot, unless it allows stale data.
     """
     request = scatter.call.parsed.range
     shards = scatter.shards
 
     # The shards share their history up to the first split that separated them. An unknown split has revision 0.
     shared_revision = min((shard.revision for shard in shards[1:]), default=0)
-    problem = _why_invalid(request, shared_revision)
+    is_in_one_shard = len(shards) == 1 and not request.HasField("position")
+    problem = "" if is_in_one_shard else _why_invalid(request, shared_revision)
     if problem:
         # A node may know a shard before the revision of its split, which only the parent shard has.
         may_become_valid = not shared_revision and not _why_invalid(request, _ANY_REVISION)
@@ -65,17 +67,56 @@ async def merge_range(scatter: Scatter) -> Reply:
             return errors.wrong_shard("this node is still catching up with a split of the range: try again")
         return errors.invalid(f"the range spans {len(shards)} shards: {problem}")
 
+    if _needs_snapshot(request):
+        request = await _at_snapshot(scatter, request)
+    reply = await _read_page(scatter, request)
+
+    if is_in_one_shard and len(reply.range.position.parts) == 1:
+        reply.range.ClearField("position")
+    return reply
+
+
+def _needs_snapshot(request: RangeRequest) -> bool:
+    """Return whether a read has yet to choose its revisions, allows no stale data, and has keys to read."""
+    has_chosen = request.HasField("position") or request.revision
+    # A watch or a cache asks for the current revisions in this way, and follows each part with a request of its own.
+    wants_only_revisions = request.count_only and request.without_count and not request.at_unix_ms
+    is_empty = request.key == request.range_end != FROM_KEY_ON
+    return request.strength == LINEARIZABLE and not (
+        has_chosen or request.unconfirmed or wants_only_revisions or is_empty
+    )
+
+
+async def _at_snapshot(scatter: Scatter, request: RangeRequest) -> RangeRequest:
+    """Return a copy of the request with the position of a snapshot, or the request if the shards have no clocks yet."""
+    start, end = key_bounds(request.key, request.range_end)
+    snapshot = await take_snapshot(scatter, [(start, end or b"")], request.at_unix_ms)
+    if not snapshot.HasField("position"):
+        return request
+
+    pinned = RangeRequest(position=snapshot.position)
+    pinned.MergeFrom(request)
+    pinned.at_unix_ms = 0
+    return pinned
+
+
+async def _read_page(scatter: Scatter, request: RangeRequest) -> Reply:
+    """Read one page of a valid request.
+
+    A read in key order first pins the revision of every shard's part, and then reads only as many parts as fill the
+    page. A read in any other order needs the first rows of all parts.
+    """
     # The position may include splits that this node has not applied yet, so the range is divided there too.
-    parts = [_part(request, keys) for keys in split(shards, cuts=_position_boundaries(request))]
+    parts = [_part(request, keys) for keys in split(scatter.shards, cuts=_position_boundaries(request))]
     reply = Reply()
     if request.sort_target != BY_KEY and not request.count_only:
-        await _read_sorted(scatter, parts, reply.range)
+        await _read_sorted(scatter, request, parts, reply.range)
         return reply
 
     # A position has already pinned the revisions, so the parts are then counted only if the client wants the count.
-    needs_only_rows = request.HasField("position") and request.without_count
+    needs_only_rows = request.HasField("position") and request.without_count and not request.count_only
     if not needs_only_rows:
-        await _count_and_pin_revisions(scatter, parts, reply.range)
+        await _count_and_pin_revisions(scatter, request, parts, reply.range)
     if not request.count_only:
         builder = _PageBuilder(request, reply.range, scatter.bytes_max)
         await scatter.in_order(builder.requests(parts), builder.take)
@@ -109,8 +150,9 @@ def merge_summaries(
 
     _, end = key_bounds(request.key, request.range_end)
     whole.position.end = end or b""
+    within_shards = {part.start for part in request.position.parts if part.same_shard and part.start > request.key}
     for part, response in zip(parts, responses, strict=True):
-        whole.position.parts.add(start=part.key, revision=response.read_revision)
+        whole.position.parts.add(start=part.key, revision=response.read_revision, same_shard=part.key in within_shards)
 
 
 def merge_rows(
@@ -151,9 +193,10 @@ async def _read_all(scatter: Scatter, parts: Sequence[RangeRequest]) -> Sequence
     return responses
 
 
-async def _read_sorted(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
+async def _read_sorted(
+    scatter: Scatter, request: RangeRequest, parts: Sequence[RangeRequest], page: RangeResponse
+) -> None:
     """Read the first rows of all parts of a range that is not sorted by key, and merge them into one page."""
-    request = scatter.call.parsed.range
     for part in parts:
         keep_sort_values(part)
     responses = await _read_all(scatter, parts)
@@ -163,14 +206,16 @@ async def _read_sorted(scatter: Scatter, parts: Sequence[RangeRequest], page: Ra
         await next_turn()
 
 
-async def _count_and_pin_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
+async def _count_and_pin_revisions(
+    scatter: Scatter, request: RangeRequest, parts: Sequence[RangeRequest], page: RangeResponse
+) -> None:
     """Count the keys in each shard's part of a range, and pin the part to the revision at which they were counted."""
     counts = [RangeRequest() for _ in parts]
     for count, part in zip(counts, parts, strict=True):
         count.CopyFrom(part)
         count.count_only = True
     responses = await _read_all(scatter, counts)
-    merge_summaries(scatter.call.parsed.range, parts, responses, page)
+    merge_summaries(request, parts, responses, page)
 
     # A pinned revision has the same rows on every replica that has reached it, so the reads need no read index.
     for part, response in zip(parts, responses, strict=True):
@@ -232,7 +277,11 @@ def _revision_for_next_page(request: RangeRequest, parts: Sequence[RangeRequest]
     revision of the shards that remain to be read, or of all shards after the last page. If those revisions differ, the
     highest one is beyond the history that the shards share from before their split, so the next request is rejected. A
     lower one could lie within the shared history, and would silently return keys as they were before a split.
+
+    No single revision describes a shard that has late keys, so the result is then one that no shard has reached.
     """
+    if page.more and any(part.same_shard for part in request.position.parts):
+        return _UNREACHED_REVISION
     if page.more and request.sort_order == DESCENDING:
         remaining = [part for part in parts if part.key < page.kvs[-1].key]
         parts = remaining or parts
@@ -272,7 +321,7 @@ def _why_position_is_invalid(request: RangeRequest) -> str:
     start, end = key_bounds(request.key, request.range_end)
     position = request.position
     ascends = all(left.start < right.start for left, right in pairwise(position.parts))
-    if len(position.parts) > MAX_GROUPS or not ascends or not all(part.revision for part in position.parts):
+    if len(position.parts) > PARTS_MAX or not ascends or not all(part.revision for part in position.parts):
         return "the position is invalid; use one that the server returned"
 
     covers_start = bool(position.parts) and position.parts[0].start <= start
@@ -286,13 +335,14 @@ def _reads_shared_history(request: RangeRequest, shared_revision: int) -> bool:
     """Return whether the request reads its keys as of a time when they were all in one shard."""
     if not request.HasField("position"):
         return request.revision > 0  # `_why_invalid` has rejected a revision above the shared one.
-    boundaries = _position_boundaries(request)
+    within_shards = {part.start for part in request.position.parts if part.same_shard}
+    boundaries = [key for key in _position_boundaries(request) if key not in within_shards]
     revisions = {_revision_at(request.position, key) for key in (request.key, *boundaries)}
     return not boundaries or (len(revisions) == 1 and max(revisions) <= shared_revision)
 
 
 def _position_boundaries(request: RangeRequest) -> Sequence[bytes]:
-    """Return the keys inside the request's range at which its position changes shard."""
+    """Return the keys inside the request's range at which its position has a new part."""
     start, end = key_bounds(request.key, request.range_end)
     return [part.start for part in request.position.parts if start < part.start and (end is None or part.start < end)]
 

@@ -7,16 +7,18 @@ requests that need no atomicity, with one merge function per command (`merges.py
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice, pairwise
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
-from ostraka._shared.background import Background
-from ostraka._shared.waiting import Backoff, Retry
-from ostraka.clock import Clock
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import Backoff, Retry
+from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
@@ -25,6 +27,7 @@ from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.phases import Phase
 from ostraka_server.calls.stamping import actor_of
 from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.coordination.shared_searches import SharedSearches
 from ostraka_server.gateway.routing import Shard
 from ostraka_server.gateway.shard_client import ShardClient
 
@@ -59,7 +62,7 @@ def split(shards: Iterable[Shard], start: bytes = b"", end: bytes = b"", cuts: S
         part_start = max(start, shard.start)
         # An unbounded end is b"", which would sort first, so the other end takes its place.
         part_end = min(end or shard.end, shard.end or end)
-        inside = [cut for cut in cuts if part_start < cut and (not part_end or cut < part_end)]
+        inside = cuts[bisect_right(cuts, part_start) : bisect_left(cuts, part_end) if part_end else None]
         slices += [Slice(left, right, shard.revision) for left, right in pairwise((part_start, *inside, part_end))]
     return slices
 
@@ -119,7 +122,7 @@ class ShardSplit(Exception):
     """A shard was split during the call, so the call has to start again with the new shard layout."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Scatter:
     """A call that spans shards, with the methods that send its parts to those shards and collect their replies."""
 
@@ -130,24 +133,28 @@ class Scatter:
     """The approximate limit on the keys and values in the reply."""
     client: ShardClient
     clock: Clock
+    searches: SharedSearches
+    time: int = 0
+    """The highest logical time of the replies so far."""
 
-    async def send(self, request: Any, *, may_wait: bool = True) -> Reply:
-        """Send one shard's part of the call, which is a request of the same kind, and return its reply.
+    async def send(self, request: Any, *, spec: CommandSpec[Any] | None = None) -> Reply:
+        """Send one shard's part of the call, by default a request of the same kind, and return its reply.
 
         The part has the call's deadline, and is withdrawn if the caller is cancelled. It is routed by its keys, so it
-        follows splits and leader changes. If `may_wait` is false, the part fails instead of waiting for a leader or for
-        a cross-shard transaction.
+        follows splits and leader changes.
         """
         call = self.call
-        command = Command(actor=actor_of(call.parsed), **{call.spec.name: request})
+        command = Command(actor=actor_of(call.parsed), **{(spec or call.spec).name: request})
         # Some parts begin only when others have ended, so each has the whole time for its wait for a leader.
         wait_s = call.waits_until - call.waits_since if call.waits_until < call.deadline else None
-        send = partial(self.client.request, command, call.deadline, wait_s=wait_s, shared=not may_wait)
+        send = partial(self.client.request, command, call.deadline, wait_s=wait_s)
 
         retry_until = min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
         retry = Retry(self.clock, RETRY_BACKOFF, retry_until, rng=self.client.random)
         reply = await retry.repeat(send, is_overloaded)
         call.scanned_rows += reply.scanned_rows
+        if (header := _header_of(reply)) is not None:
+            self.time = max(self.time, header.time)
         return reply
 
     async def gather(self, requests: Iterable[Any]) -> list[Any]:
@@ -203,7 +210,9 @@ class ScatterGather:
     ) -> None:
         """`route` routes a call again after a split. `bytes_max` limits the keys and values in a reply."""
         self._merges = merges
-        self._scatter = partial(Scatter, bytes_max=bytes_max, client=client, clock=clock)
+        self._scatter = partial(
+            Scatter, bytes_max=bytes_max, client=client, clock=clock, searches=SharedSearches(clock)
+        )
         self._tasks = CallTasks(route, clock, timeout_error=lambda call: errors.deadline(surely_not_done=call.is_read))
 
     def begin(self, call: Call, shards: Sequence[Shard]) -> None:
@@ -218,8 +227,18 @@ class ScatterGather:
 async def _merged(merge: Merge, scatter: Scatter) -> Reply | None:
     """Return the reply to a cross-shard call, or None if the call must be routed again."""
     try:
-        return await merge(scatter)
+        reply = await merge(scatter)
     except PartFailed as failed:
         return failed.reply
     except ShardSplit:
         return None
+
+    if scatter.time and (header := _header_of(reply)) is not None:
+        header.time = scatter.time
+    return reply
+
+
+def _header_of(reply: Reply) -> ResponseHeader | None:
+    """Return the header of a reply's response, or None for an error."""
+    result = reply.WhichOneof("result")
+    return None if result is None or result == "error" else cast(ResponseHeader, getattr(reply, result).header)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Any
 
+from ostraka_server.driver.volatile_vote import VolatileVote
 from ostraka_server.paxos import messages as paxos
 from ostraka_server.shard.reads import read_index
 from ostraka_server.shard.snapshots import messages as snapshots
@@ -17,7 +18,7 @@ from ostraka_server.wire import replica_pb2 as wire
 from ostraka_server.wire_fields import field_prefix
 
 AuxiliaryMessage = snapshots.SnapshotMessage | read_index.ReadIndexMessage
-ReplicaMessage = paxos.Message | AuxiliaryMessage
+ReplicaMessage = paxos.Message | VolatileVote | AuxiliaryMessage
 
 Addressed = tuple[int, ReplicaId, ReplicaId, ReplicaMessage]
 """A message with its group, sender and receiver, in that order."""
@@ -73,7 +74,7 @@ def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) 
         [group for group, beat in beats if isinstance(beat, paxos.HeartbeatAck) and beat.is_behind]
     )
     if body.answers:
-        body.is_syncing.extend([bool(ack.is_syncing) for ack in messages])
+        body.is_syncing.extend([ack.is_syncing for ack in messages])
         orphans = [ack.last_orphan for ack in messages]
         if any(orphans):
             body.last_orphan.extend(orphans)
@@ -108,8 +109,8 @@ def _decode_beats(envelope: wire.Message) -> Sequence[Addressed]:
     beats = envelope.beats
     columns = (beats.group, beats.epoch, beats.round, beats.nonce, beats.decided_through)
 
-    # Older releases do not send these columns, and the last two are also left out if they hold only zeros.
-    syncing: Sequence[bool | None] = beats.is_syncing or [None] * len(beats.group)
+    # Heartbeats have no `is_syncing`, and the other two columns are left out if they hold only zeros.
+    syncing = beats.is_syncing or [False] * len(beats.group)
     backlogs = beats.unapplied or [0] * len(beats.group)
     orphans = beats.last_orphan or [0] * len(beats.group)
     lengths = set(map(len, (*columns, syncing, backlogs, orphans)))
@@ -214,8 +215,7 @@ def _write_heartbeat_ack(out: wire.Message, message: paxos.HeartbeatAck) -> None
     body.decided_through = message.decided_through
     body.is_behind = message.is_behind
     body.last_orphan = message.last_orphan
-    if message.is_syncing is not None:
-        body.is_syncing = message.is_syncing
+    body.is_syncing = message.is_syncing
 
 
 def _write_decided(out: wire.Message, message: paxos.Decided) -> None:
@@ -243,8 +243,7 @@ def _decode_accept(ballot: Ballot, accept: wire.Accept) -> paxos.Accept:
 
 
 def _decode_heartbeat_ack(ballot: Ballot, ack: wire.HeartbeatAck) -> paxos.HeartbeatAck:
-    is_syncing = ack.is_syncing if ack.HasField("is_syncing") else None
-    return paxos.HeartbeatAck(ballot, ack.nonce, ack.decided_through, ack.is_behind, is_syncing, ack.last_orphan)
+    return paxos.HeartbeatAck(ballot, ack.nonce, ack.decided_through, ack.is_behind, ack.is_syncing, ack.last_orphan)
 
 
 _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
@@ -255,12 +254,11 @@ _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
     paxos.Prepare: lambda out, message: out.prepare.CopyFrom(wire.Prepare(first=message.first)),
     paxos.Promise: _write_promise,
     paxos.Accepted: lambda out, message: out.accepted.slots.extend(message.slots),
+    VolatileVote: lambda out, message: out.volatile_vote.slots.extend(message.slots),
     paxos.Nack: lambda out, message: out.nack.promised.CopyFrom(_wire_ballot(message.promised)),
     paxos.Heartbeat: _write_heartbeat,
     paxos.HeartbeatAck: _write_heartbeat_ack,
-    paxos.Fetch: lambda out, message: out.fetch.CopyFrom(
-        wire.Fetch(first=message.first, is_pipelined=message.is_pipelined)
-    ),
+    paxos.Fetch: lambda out, message: out.fetch.CopyFrom(wire.Fetch(first=message.first, is_pipelined=True)),
     paxos.Decided: _write_decided,
     paxos.TakeOver: lambda out, message: out.take_over.SetInParent(),
     paxos.Probe: lambda out, message: out.probe.CopyFrom(wire.Probe(decided_through=message.decided_through)),
@@ -277,8 +275,6 @@ _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
     ),
     read_index.ReadIndexRequest: _write_read_index_request,
     read_index.ReadIndexResponse: _write_read_index_response,
-    read_index.QuorumReadRequest: lambda out, message: out.ask_highest.CopyFrom(wire.AskHighest(nonce=message.nonce)),
-    read_index.QuorumReadDeclined: lambda out, message: out.highest.CopyFrom(wire.Highest(nonce=message.nonce)),
 }
 """For each type, the function that writes a message into an empty `wire.Message`."""
 
@@ -291,10 +287,11 @@ _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
     "promise": _decode_promise,
     "accept": _decode_accept,
     "accepted": lambda ballot, body: paxos.Accepted(ballot, tuple(body.slots)),
+    "volatile_vote": lambda ballot, body: VolatileVote(ballot, tuple(body.slots)),
     "nack": lambda ballot, body: paxos.Nack(ballot, _decode_ballot(body.promised)),
     "heartbeat": lambda ballot, body: paxos.Heartbeat(ballot, body.nonce, body.decided_through, body.unapplied),
     "heartbeat_ack": _decode_heartbeat_ack,
-    "fetch": lambda ballot, body: paxos.Fetch(ballot, body.first, body.is_pipelined),
+    "fetch": lambda ballot, body: paxos.Fetch(ballot, body.first),
     "decided": lambda ballot, body: paxos.Decided(
         ballot, body.first, _decode_slots(body.entries), body.decided_through
     ),
@@ -307,7 +304,5 @@ _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
     "chunk": lambda ballot, body: snapshots.Chunk(ballot, body.digest, body.offset, body.data),
     "ask_read_point": lambda ballot, body: read_index.ReadIndexRequest(ballot, body.nonce, body.is_watched),
     "read_point": lambda ballot, body: read_index.ReadIndexResponse(ballot, body.nonce, body.slot, body.decided),
-    "ask_highest": lambda ballot, body: read_index.QuorumReadRequest(ballot, body.nonce),
-    "highest": lambda ballot, body: read_index.QuorumReadDeclined(ballot, body.nonce),
 }
 """For each kind of body, the function that builds a message from the ballot and the body."""

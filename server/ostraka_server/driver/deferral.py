@@ -10,6 +10,7 @@ Rule 3. Accepts for a follower that serves reads are not deferred, because its r
 Rule 4. A deferred Accept is also sent once an entry has waited `DEFERRED_S` for its quorum, or when the Accept reaches
 half a window of entries or exceeds `DEFERRED_BYTES_MAX`.
 Rule 5. No Accept is deferred while the leader's own sync is late, because the quorum then needs one more follower.
+For the same reason, all are sent when the leader's own vote is volatile.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from __future__ import annotations
 from functools import partial
 from math import inf
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.driver.codec import ReplicaMessage
 from ostraka_server.driver.outbox import ReplicaOutbox
 from ostraka_server.paxos.messages import Accept

@@ -9,22 +9,24 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
 from typing import Any, Protocol, TypeVar
 
-from ostraka.clock import Clock, next_turn
+from ostraka._util.clock import Clock, next_turn
+from ostraka_server.disk.log import EntryLost
 from ostraka_server.driver import codec
 from ostraka_server.driver.deferral import Deferral
 from ostraka_server.driver.fetches import FetchStream
 from ostraka_server.driver.outbox import LaneKind, MessageTransport, ReplicaOutbox
 from ostraka_server.driver.schedule import Schedule
+from ostraka_server.driver.volatile_vote import VolatileVote
 from ostraka_server.epochs import FIRST_EPOCH
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.metrics.histogram import quadrupling, seconds
 from ostraka_server.paxos import Ready, ServeDecided
-from ostraka_server.paxos.messages import Accepted, Heartbeat, HeartbeatAck, Send
+from ostraka_server.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck, Send
 from ostraka_server.runner import Runner
 from ostraka_server.shard.budgets import ApplyBudget
 from ostraka_server.shard.checkpoint.catching_up import CatchingUp
@@ -115,7 +117,7 @@ class Driver:
     - `iterate` steps it, and handles all of its output (a `Ready`).
     - While an iteration waits for the disk, `_step_consensus` sends only the output that needs no sync.
     - Once the disk is late, `_iterate_ahead` also lets it propose, serve reads, and apply what a quorum has decided.
-    - Votes (`_count_vote`) and the heartbeats of idle groups (`_send_idle_heartbeats`, `_try_idle_heartbeat`) are
+    - Votes (`count_vote`) and the heartbeats of idle groups (`_send_idle_heartbeats`, `_try_idle_heartbeat`) are
       handled directly, because most of them do not need an iteration for that group.
     """
 
@@ -149,6 +151,10 @@ class Driver:
         """The payload bytes of the entries that the groups have accepted while they ran ahead of the log."""
         self.on_long_wait: Callable[[], None] = lambda: None
         """Called periodically while the groups run ahead of the log."""
+        self.lost_files: Collection[object] = ()
+        """A live collection of the node's lost files. While it has any, the node's votes are volatile."""
+        self.on_volatile_vote: Callable[[Group, ReplicaId, VolatileVote], None] = lambda group, sender, vote: None
+        """Called with each volatile vote for a local replica, which counts only if it is passed to `count_vote`."""
         self.apply_budget = ApplyBudget(clock.now)
         """The time budget for applying entries. All groups share it, and each iteration of the driver renews it."""
         self.iteration_seconds = seconds()
@@ -364,7 +370,10 @@ class Driver:
     def _send(self, steps: Steps) -> None:
         """Send the messages that had to wait for the sync, and respond to fetches."""
         for group, ready in steps:
-            self._post(group, ready.after_sync)
+            if self.lost_files:
+                self._post_without_durability(group, ready.after_sync)
+            else:
+                self._post(group, ready.after_sync)
             for fetch in ready.serve:
                 self._serve_fetch(group, fetch)
         self._outbox.send()
@@ -390,7 +399,11 @@ class Driver:
             return
 
         first, through = unread
-        entries = self._read_decided(group.id, first, through)
+        try:
+            entries = self._read_decided(group.id, first, through)
+        except EntryLost:
+            group.applier.report_divergence()  # Only a snapshot of a later slot can replace the entry.
+            return
         assert entries, f"group {group.id}: the log has lost slot {first}, which was decided"
         group.applier.refill(entries)
 
@@ -583,19 +596,24 @@ class Driver:
         if group is None or receiver != group.replica.id or sender != node.replica_in(group_id):
             self.rejected_messages += 1
         elif isinstance(message, Accepted):
-            self._count_vote(group, sender, message)
+            self.count_vote(group, sender, message)
+        elif isinstance(message, Accept):  # Every write takes this branch, so it skips the checks below.
+            group.receive(sender, message, size)
+            self._schedule.wake(group)
         elif isinstance(message, ReadIndexMessage):
             group.receive_read_index(sender, message)
         elif isinstance(message, SnapshotMessage):
             self._hosted[group_id].receive_snapshot_message(sender, message)
             self._schedule.wake(group)
+        elif isinstance(message, VolatileVote):
+            self.on_volatile_vote(group, sender, message)
         else:
             is_handled = isinstance(message, _Beat) and self._try_idle_heartbeat(group, sender, message)
             if not is_handled:
                 group.receive(sender, message, size)
                 self._schedule.wake(group)
 
-    def _count_vote(self, group: Group, sender: ReplicaId, vote: Accepted) -> None:
+    def count_vote(self, group: Group, sender: ReplicaId, vote: Accepted) -> None:
         """Count a follower's vote (an Accepted message) immediately. Wake the driver only if it decides an entry."""
         group.replica.step(sender, vote, self._clock.now())
         if group.replica.has_output():
@@ -626,10 +644,23 @@ class Driver:
             if send.to != own:
                 self._post_to(group, send.to, send.message)
             elif isinstance(send.message, Accepted):
-                self._count_vote(group, own, send.message)
+                self.count_vote(group, own, send.message)
             else:
                 group.receive(own, send.message)
                 self._schedule.wake(group)
+
+    def _post_without_durability(self, group: Group, sends: Iterable[Send]) -> None:
+        """Like `_post`, but replace each vote with a volatile one."""
+        for send in sends:
+            if not isinstance(send.message, Accepted):
+                self._post(group, [send])
+                continue
+            vote = VolatileVote(send.message.ballot, send.message.slots)
+            if send.to == group.replica.id:
+                self._deferral.release()  # The quorum needs one more follower.
+                self.on_volatile_vote(group, send.to, vote)
+            else:
+                self._post_to(group, send.to, vote)
 
     def _serve_fetch(self, group: Group, fetch: ServeDecided) -> None:
         # The log cannot serve two kinds of slots. Entries that remain up to its base may not be the decided ones. Up to
@@ -648,8 +679,13 @@ class Driver:
         stream = streams[fetch.to]
 
         last_queued_at = self._outbox.last_queued_at(node, group.id, LaneKind.COPIES)
-        for batch in stream.respond(fetch, self._clock.now(), last_queued_at):
-            self._post_to(group, fetch.to, batch)
+        try:
+            for batch in stream.respond(fetch, self._clock.now(), last_queued_at):
+                self._post_to(group, fetch.to, batch)
+        except EntryLost:
+            del streams[fetch.to]
+            self._hosted[group.id].offer_snapshot(fetch.to, fetch.ballot)
+            return
         self._hosted[group.id].catching_up.on_fetch(fetch.to, fetch.first, is_complete=stream.has_sent(fetch.through))
 
     def _read_decided(self, group: int, first: int, through: int) -> Sequence[Entry]:

@@ -2,7 +2,7 @@
 
 Rule 1. A fetch acknowledges all entries before its first slot. It is answered with up to `BATCHES_PER_FETCH` batches
 that follow those in flight, so the amount in flight grows for as long as the link is not the limit.
-Rule 2. No further batch is sent while `IN_FLIGHT_BYTES_MAX` are in flight. An older release gets one batch at a time.
+Rule 2. No further batch is sent while `IN_FLIGHT_BYTES_MAX` are in flight.
 Rule 3. A fetch that acknowledges nothing is a repetition. The entries are sent again only if they had time to arrive.
 """
 
@@ -61,7 +61,7 @@ class FetchStream:
             self._next_slot = fetch.first
 
         batches = list[Decided]()
-        for _ in range(BATCHES_PER_FETCH if fetch.is_pipelined else 1):
+        for _ in range(BATCHES_PER_FETCH):
             in_flight_bytes = sum(batch.payload_bytes for batch in in_flight)
             if self._next_slot > fetch.through or in_flight_bytes >= IN_FLIGHT_BYTES_MAX:
                 break

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from math import inf
 
-from ostraka.clock import Clock, Timer
+from ostraka._util.clock import Clock, Timer
 from ostraka_server.shard.group import Group
 
 

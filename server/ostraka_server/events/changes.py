@@ -23,9 +23,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple
 
-from ostraka._health.reports import groups_named
-from ostraka._shared.phrases import counted, duration
-from ostraka._shared.releases import release_of_level
+from ostraka._protocol.health.reports import groups_named
+from ostraka._protocol.releases import release_of_level
+from ostraka._util.phrases import counted, duration
 from ostraka.v1.cluster_pb2 import ShardMove
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka_server.access.text import show

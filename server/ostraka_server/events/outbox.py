@@ -10,8 +10,8 @@ from typing import Final
 
 from google.protobuf import json_format
 
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import within
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.events.log import EVENTS_PER_KIND, is_acceptable

@@ -21,11 +21,11 @@ from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
-from ostraka._health.reports import groups_named
-from ostraka._shared.etcd_prefix import IMPORT_NAME
-from ostraka._shared.phrases import duration
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock, WallClock
+from ostraka._protocol.etcd_prefix import IMPORT_NAME
+from ostraka._protocol.health.reports import groups_named
+from ostraka._util.clock import Clock, WallClock
+from ostraka._util.phrases import duration
+from ostraka._util.waiting import within
 from ostraka.v1.events_pb2 import ClusterEvent, EventsResponse
 from ostraka.v1.restore_pb2 import RestoreResponse
 from ostraka_server.access.text import show
@@ -40,7 +40,7 @@ from ostraka_server.events.writer import EventWriter
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.hosting.space_recovery import Discarded
-from ostraka_server.levels import Level
+from ostraka_server.levels import MINIMUM
 from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.peers.connections import Peers
@@ -179,11 +179,6 @@ class Recorder:
             self._forget_recorded()
         self._record_start()
 
-    @property
-    def is_enabled(self) -> bool:
-        """Whether the cluster has the feature level at which events are written."""
-        return self._system.machine.level >= Level.EVENTS
-
     def record(self, event: ClusterEvent, *, age_s: float = 0.0, states: Mapping[str, str] | None = None) -> None:
         """Record an event that happened `age_s` ago, and that no other node records.
 
@@ -250,7 +245,7 @@ class Recorder:
 
     @property
     def _can_write(self) -> bool:
-        return self._system.leader_node is not None and self.is_enabled
+        return self._system.leader_node is not None and self._system.machine.level >= MINIMUM
 
     def _response(self, events: Iterable[ClusterEvent], *, more: bool) -> EventsResponse:
         response = EventsResponse(events=events, more=more, stale=not self._can_write)

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from math import ceil, inf
 from typing import Final, Protocol
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.access_pb2 import WRITE
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka.v1.exchange_pb2 import Reply
@@ -17,7 +16,7 @@ from ostraka_server.access.rights import Need
 from ostraka_server.access.text import show, show_range
 from ostraka_server.activity.deletions import PLACES_MAX, Deletion
 from ostraka_server.calls.call import Caller
-from ostraka_server.events.kinds import PRIVATE, WARNING, Kind
+from ostraka_server.events.kinds import WARNING, Kind
 from ostraka_server.logging_setup import fields
 
 THROTTLED_AGAIN_S: Final = 300.0
@@ -33,15 +32,9 @@ class RecordEvent(Protocol):
 class RequestEvents:
     """Implements `activity.observer.Incidents`."""
 
-    def __init__(self, node: str, record: RecordEvent, all_nodes_redact: Callable[[], bool], clock: Clock) -> None:
-        """Create the reporter.
-
-        The events have no details until `all_nodes_redact` returns True, because a node of an older release would show
-        those to users who are not admins.
-        """
+    def __init__(self, node: str, record: RecordEvent, clock: Clock) -> None:
         self._node = node
         self._record = record
-        self._all_nodes_redact = all_nodes_redact
         self._clock = clock
         self._quiet_until: dict[str, float] = {}
         """The time before which each throttled user is not reported again."""
@@ -75,7 +68,7 @@ class RequestEvents:
 
     def _report(self, kind: Kind, title: str, message: str, user: str, age_s: float = 0.0) -> None:
         audit.log.log(logging.WARNING, title, extra=fields(user=user or None, detail=message))
-        event = kind.event(message if self._all_nodes_redact() else PRIVATE[kind], WARNING, nodes=[self._node])
+        event = kind.event(message, WARNING, nodes=[self._node])
         event.user = user
         self._record(event, age_s=age_s)
 

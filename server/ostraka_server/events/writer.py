@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import CompactRequest
 from ostraka_server.calls.errors import RequestFailed

@@ -27,7 +27,7 @@ from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
-from ostraka.clock import Clock, Timer
+from ostraka._util.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, PutResponse, TxnRequest, TxnResponse
 from ostraka_server.calls import errors

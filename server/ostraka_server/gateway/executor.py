@@ -11,7 +11,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.request_levels import missing_feature
 from ostraka_server.commands.growth import Growth
 from ostraka_server.commands.table import COMMIT, STAGE
-from ostraka_server.levels import HIGHEST
+from ostraka_server.levels import HIGHEST, MINIMUM
 from ostraka_server.shard.group import Group
 
 WriteCheck = Callable[[Group, Call], Reply | None]
@@ -90,10 +90,13 @@ class LocalExecutor:
 
     def _check(self, group: Group, call: Call) -> Reply | None:
         """Return the error for a call that the replica must not execute, or None."""
-        # A replica of an older release would ignore a field that it does not know, and diverge.
         level = group.machine.level
-        if level < HIGHEST and (feature := missing_feature(call, level)) is not None:
-            return self._missing_level_error(group, feature.description, feature.level)
+        if level < HIGHEST:
+            if level < call.spec.level <= MINIMUM:  # The leader raises a new or old shard to `MINIMUM` immediately.
+                return errors.no_leader(group.shard)
+            # A replica of the previous release would ignore a field that it does not know, and diverge.
+            if (feature := missing_feature(call, level)) is not None:
+                return self._missing_level_error(group, feature.description, feature.level)
 
         if not call.is_read and call.parsed.HasField("actor"):
             denial = self._check_stamped(group, call)

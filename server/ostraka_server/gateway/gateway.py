@@ -8,9 +8,10 @@ A client's call takes this path, and `_ended` frees its capacity as soon as it h
 
     submit -> _locate -> _admit -> _pace -> _dispatch -> the local replica, another node, or scatter/gather
 
-It can take three detours. Each locates the call again, because its shard may have been split meanwhile:
+It can take four detours. Each locates the call again, because its shard may have been split meanwhile:
 
     The node is at its capacity.    _pace -> the pacer's queue -> _start_after_pacing -> _dispatch
+    Its `seen_time` is in doubt.    submit -> `SeenTimes` -> _resume -> _pace
     The call cannot be sent yet.    _dispatch -> _park -> _resume -> _pace
     A group has not applied it.     reroute -> _park, or _dispatch if its keys have moved
 """
@@ -25,8 +26,8 @@ from typing import NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
-from ostraka._shared.priorities import Priority, contains_urgent
-from ostraka.clock import Clock
+from ostraka._protocol.priorities import Priority, contains_urgent
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeResponse
 from ostraka_server.activity.observer import Observer
@@ -39,7 +40,7 @@ from ostraka_server.calls.phases import Phase
 from ostraka_server.calls.request_levels import has_unknown_fields
 from ostraka_server.commands.prefix_limits import validate
 from ostraka_server.commands.spec import CrossShard, Routing
-from ostraka_server.commands.table import AGE_LEASES, BATCH, CHANGES, CLOSE, OUTCOME, RANGE
+from ostraka_server.commands.table import AGE_LEASES, BATCH, CHANGES, CLOSE, OUTCOME, RANGE, SNAPSHOT
 from ostraka_server.commands.validation import Limits
 from ostraka_server.flow.budget import IterationBudget
 from ostraka_server.gateway.admission import Admission, AdmissionLimits, CallCounter, Tally, UrgentCalls
@@ -47,6 +48,7 @@ from ostraka_server.gateway.distances import RoundTripTo, network_time_s
 from ostraka_server.gateway.feeds.feed import Feeds
 from ostraka_server.gateway.pacing import Pacer
 from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP, Layout, RoutingTable, Shard
+from ostraka_server.gateway.seen_times import SeenTimes
 from ostraka_server.gateway.shard_client import OnReply, ShardClient
 from ostraka_server.shard.group import Group
 from ostraka_server.wire.replica_pb2 import Request
@@ -156,6 +158,7 @@ class Gateway:
         self._parked: dict[int, DeadlineQueue[None]] = {}
         """The calls that cannot be sent yet, by group."""
         self._is_retry_scheduled = False
+        self._seen_times = SeenTimes(clock, self._resume)
         self._idle = asyncio.Event()
         """Set while `_admitted` is empty."""
         self._idle.set()
@@ -309,8 +312,15 @@ class Gateway:
             self._reject(call, command, rejection, on_reply)
             return None
 
-        self._pace(call, target)
+        is_in_doubt = call.parsed.seen_time > self._seen_times.plausible
+        if not (is_in_doubt and self._seen_times.intercept(call, self._backend.shards)):
+            self._pace(call, target)
         return call
+
+    async def confirm_time(self, seen_time: int) -> int:
+        """Return the `seen_time` of a request that is no command, limited to real times. Raises RequestFailed."""
+        deadline = self._clock.now() + self.default_timeout_ms / 1000
+        return await self._seen_times.confirm(seen_time, self._backend.shards, deadline)
 
     def hold(self, command: Command, on_reply: OnReply, caller: Caller) -> Call | None:
         """Admit a `changes` command like `submit`, but never execute it. It stands for a subscription to a feed.
@@ -455,11 +465,14 @@ class Gateway:
         """Count a watch, or return the error that rejects it. A long poll is not load, so no other limit applies.
 
         A watch is not counted between two polls, so a new watch could take its place. The polls that continue a watch
-        therefore have twice the limit.
+        therefore have twice the limit. So do the reads of past changes, which never wait.
         """
         if call.spec is CHANGES:
             limit = self._limits.watches_max
-            allowed = 2 * limit if call.parsed.changes.continuing else limit
+            request = call.parsed.changes
+            # A watch starts with a request for no revisions, which is the one that the limit must reject.
+            reads_past_changes = request.until > request.after
+            allowed = 2 * limit if request.continuing or reads_past_changes else limit
             if len(self._watches) >= allowed:
                 self.watches_rejected += 1
                 return errors.too_many_watches(self._node, limit)
@@ -575,7 +588,7 @@ class Gateway:
             return layout.shard_of(lowest_key).group
 
         # A position has a revision for each shard, so a read at a position always goes to scatter/gather.
-        has_position = spec is RANGE and call.parsed.range.HasField("position")
+        has_position = (spec is RANGE and _has_position(call, layout)) or spec is SNAPSHOT
         if len(layout.shards) == 1 and not has_position:
             return layout.shards[0].group
 
@@ -700,3 +713,16 @@ class Gateway:
         call.expire(self._clock.now())
         if not call.is_done:
             self._pace(call, self._locate(call))
+
+
+def _has_position(call: Call, layout: Layout) -> bool:
+    """Return whether a range read names a position, or a time that has yet to be turned into one.
+
+    Even one shard of several needs a position for a time, because it may have applied transactions out of order. The
+    node's own reads at a time are the parts of a read that has no snapshot.
+    """
+    request = call.parsed.range
+    if request.HasField("position"):
+        return True
+    reads_past_keys = bool(request.at_unix_ms and request.range_end) and not call.is_local_read
+    return reads_past_keys and len(layout.shards) > 1 and call.client is not NODE

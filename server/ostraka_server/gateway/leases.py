@@ -3,9 +3,8 @@
 Each shard expires its own keys, so a lease with keys in several shards has a *copy* with the same id in each of them.
 A copy *names* the other shards that it knows may have one. A request's `key` selects the copy in that key's shard.
 
-The rules are in `ostraka/_leases/protocol.py`, and also work next to nodes of feature level 9. The node keeps no state
-between requests, so any node can serve the next one. The Exchange service does not use this module, because the SDK
-runs the protocol itself.
+The rules are in `ostraka/_protocol/leases.py`. The node keeps no state between requests, so any node can serve the
+next one. The Exchange service does not use this module, because the SDK runs the protocol itself.
 
 A request without a key reads every shard. Following only the shards that the copies name would miss a copy that was
 granted separately or has moved with a lock. A shard that does not respond may have a copy, so it fails the request, but
@@ -20,12 +19,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from ostraka._leases.protocol import Copying, LeaseProtocol
-from ostraka._shared.key_ranges import SMALLEST_KEY
-from ostraka._shared.outcomes import set_outcome
-from ostraka._shared.waiting import Backoff, Retry, within
-from ostraka.clock import Clock, Timer, next_turn
-from ostraka.errors import OstrakaError, from_wire
+from ostraka._protocol.key_ranges import SMALLEST_KEY
+from ostraka._protocol.leases import Copying, LeaseProtocol
+from ostraka._util.clock import Clock, Timer, next_turn
+from ostraka._util.waiting import Backoff, Retry, within
+from ostraka.errors import OstrakaError, from_wire, set_outcome
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse, RevokeRequest, RevokeResponse

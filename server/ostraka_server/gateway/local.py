@@ -62,6 +62,13 @@ class LocalReplicas:
         described = 0 if descriptor is None else descriptor.feature_level
         return max(described, group.machine.level) if group is not None and group.has_state else described
 
+    def applied_revision(self, key: bytes) -> int:
+        """Return the revision of the local replica that holds `key`, or 0 if there is none. Its shard may be ahead."""
+        group = self.groups.get(self.table.layout.shard_of(key).group)
+        if group is None or not group.has_state or not group.machine.key_range.has(key):
+            return 0
+        return group.machine.revision
+
     def _update_descriptor(self, number: int, *, must_notify: bool = False) -> None:
         """Describe a known group again. `must_notify` calls the table's listeners even if nothing has changed."""
         known = self.table.descriptor(number)

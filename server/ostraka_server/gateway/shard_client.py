@@ -16,7 +16,7 @@ from functools import partial
 from random import Random
 from typing import NamedTuple, Protocol
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call, await_reply
@@ -49,7 +49,7 @@ Cancel = Callable[[], bool]
 class Remote(Protocol):
     """Carries requests to other nodes. See `peers/rpc.py`."""
 
-    def send(self, node: str, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel | None:
+    def request(self, node: str, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel | None:
         """Send a call at most once, or return None if there is no connection to the node.
 
         `on_reply` is called later with the node's reply, or with an error if the connection is lost. `relay` allows the
@@ -130,14 +130,12 @@ class ShardClient:
         """A round-robin counter, which selects the next relay, or the next voter for a stale read."""
         self._is_check_scheduled = False
 
-    async def request(
-        self, command: Command, deadline: float, *, wait_s: float | None = None, shared: bool = False
-    ) -> Reply:
+    async def request(self, command: Command, deadline: float, *, wait_s: float | None = None) -> Reply:
         """Send one of this node's own commands to the shard that holds its keys, and return the reply.
 
         The command waits for a leader until the deadline. It bypasses admission control on this node. If the caller is
         cancelled, so is the request, and a write that has not been proposed yet is dropped. See `Call.limit_wait` for
-        `wait_s`, and `Call.is_shared` for `shared`.
+        `wait_s`.
         """
 
         def start(on_reply: OnReply) -> Call:
@@ -146,7 +144,6 @@ class ShardClient:
             call = Call(command.SerializeToString(), command, deadline, on_reply, received_at=now, forwarded=forwarded)
             if wait_s is not None:
                 call.limit_wait(now, wait_s)
-            call.is_shared = shared
             self._router.begin(call)
             return call
 
@@ -211,7 +208,7 @@ class ShardClient:
         """Send a call to the node of a route, and track it until its reply. Return whether it was sent."""
         if route.node == self._node:
             return False
-        cancel = self._remote.send(route.node, call, partial(self._receive, call), relay=relay)
+        cancel = self._remote.request(route.node, call, partial(self._receive, call), relay=relay)
         if cancel is None:
             self._disconnected.add(route.node)
             return False

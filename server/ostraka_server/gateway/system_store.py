@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import Final
 
 from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -12,6 +13,12 @@ from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.shard.group import Group
 from ostraka_server.values import Row
+
+LAST_BACKUP_KEY: Final = b"last backup"
+"""The system group's key with the Unix time of the last backup, in milliseconds as 8 big-endian bytes.
+
+It is not a setting, so a restored cluster starts without it.
+"""
 
 
 class SystemStore:

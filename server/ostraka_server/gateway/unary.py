@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from math import inf
 
-from ostraka.clock import Clock, next_turn
+from ostraka._util.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lock_pb2 import (
     AcquireRequest,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.values import ReplicaId
 from ostraka_server.wire.membership_pb2 import Notice

@@ -9,8 +9,8 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
-from ostraka._shared.waiting import until
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import until
 from ostraka_server.disk.store import DamagedStore, StoreError
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.logging_setup import fields

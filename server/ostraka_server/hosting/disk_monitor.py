@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.calls import errors
 from ostraka_server.commands.growth import Growth
 from ostraka_server.config import Config
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
+from ostraka_server.disk.files_in_use import FilesInUse
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.driver.driver import SLOW_DISK_S, Driver
 from ostraka_server.gateway.executor import Shortage
 from ostraka_server.hosting.delete_space import delete_bytes
 from ostraka_server.hosting.disk_speed import DiskSpeed
 from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.hosting.lost_files import LostFiles
 from ostraka_server.hosting.space_recovery import SpaceRecovery
 from ostraka_server.membership.notices import NoticeBoard, Slowness
 from ostraka_server.membership.roster import Roster
@@ -45,6 +47,7 @@ class DiskMonitor:
         clock: Clock,
         roster: Roster,
         board: NoticeBoard,
+        files: FilesInUse,
     ) -> None:
         """Create the monitor. `hosted` is a live mapping of this node's replicas."""
         self._hosted = hosted
@@ -54,6 +57,8 @@ class DiskMonitor:
         self._clock = clock
         self._roster = roster
         self._board = board
+        self._files = files
+        self._lost_files = LostFiles(files, driver, roster, board, clock)
         self._log_limit_s = SLOW_DISK_S + config.paxos.election_timeout_ms / 1000
         """How long a write to the log may take.
 
@@ -88,7 +93,7 @@ class DiskMonitor:
         """Return the lack of disk space that restricts the writes to a group that this node leads, or None."""
         reserve = self._reserve
         if reserve.refusal is not None:
-            accepted = Growth.NONE if reserve.free_bytes < reserve.floor_bytes else Growth.COORDINATION
+            accepted = Growth.NONE if reserve.is_below_floor else Growth.COORDINATION
             return Shortage(accepted, reserve.refusal)
 
         # A full minority must not stop writes, so data is rejected only if the voters with space are no majority.
@@ -110,6 +115,7 @@ class DiskMonitor:
             await self._clock.sleep(CHECK_INTERVAL_S)
             self._check_hangs(previous_check_at)
             self._check_speed(previous_check_at)
+            self._lost_files.check()
             self._check_space()
 
     def _check_hangs(self, previous_check_at: float) -> None:
@@ -140,7 +146,8 @@ class DiskMonitor:
         # A notice reports the free space beyond the reserve, so 0 means that its node is full.
         names = self._roster.names
         others = {names[node]: notices.free_bytes for node, notices in self._board.current() if node in names}
-        others.pop(self._roster.own.name, None)
+        for name in (self._roster.own.name, *self._lost_files.nodes):
+            others.pop(name, None)
         self._full_nodes = {name for name, free_bytes in others.items() if not free_bytes}
         self._nodes_with_space = {self._roster.own.name, *others} - self._full_nodes
 
@@ -155,6 +162,7 @@ class DiskMonitor:
             rejects_data = self.shortage(hosted.group) is not None
             is_low = self.recovery.needs_space or hosted.group.id in self.recovery.copies.shrinking
             hosted.conserve_space(is_low=is_low, is_full=is_full, rejects_data=rejects_data)
+        self.recovery.is_log_in_memory = self._files.is_log_in_memory
         self.recovery.check()
 
 

@@ -46,7 +46,7 @@ ORDINARY_SYNC_BYTES = 1 << 20
 """The time of a larger sync is scaled down to this size, so that a heavy load does not look like a slow disk."""
 
 IDLE_US = 1
-"""The mean that a node without samples publishes. Releases 0.7 and 0.8 offer no leadership to one that publishes 0."""
+"""The mean that a node without samples publishes. A slow leader does not count a disk that publishes 0 as faster."""
 
 LONG_SYNC_S = 0.5
 """A sync that takes longer than this is reported, whatever its size and the other disks."""

@@ -11,8 +11,8 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
-from ostraka._shared.waiting import until
-from ostraka.clock import Clock, WallClock
+from ostraka._util.clock import Clock, WallClock
+from ostraka._util.waiting import until
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Config
@@ -20,8 +20,10 @@ from ostraka_server.disk.log import AcceptorLog, RecoveredGroup
 from ostraka_server.disk.store import (
     ConnectionFactory,
     DamagedStore,
+    FileLost,
     HistoryPart,
     Image,
+    MemoryFactory,
     Owner,
     Store,
     StoreError,
@@ -135,6 +137,9 @@ class NodeServices(Protocol):
     async def await_stores(self, children: Sequence[ChildShard]) -> None:
         """Wait until none of these child shards could still need to be created from its parent on this node."""
 
+    def has_room_for_log(self) -> bool:
+        """Return whether the log may keep entries beyond its limits."""
+
     def sources(self, group: int) -> Sources:
         """Return the other replicas of a group that can send a snapshot."""
 
@@ -192,7 +197,7 @@ class HostedGroup:
             clock=clock,
             on_own_store=node.services.refresh,
         )
-        self.catching_up = CatchingUp(clock, self._has_room_for_log)
+        self.catching_up = CatchingUp(clock, node.services.has_room_for_log)
         self.flusher = self._create_flusher()
         self.source = SnapshotSource(
             self.group.applier,
@@ -244,10 +249,17 @@ class HostedGroup:
                 return hosted
 
         damaged = False
-        if exists:
-            damaged = await node.snapshot_runners.shared.run(lambda: set_aside_if_damaged(factory, owner))
+        try:
+            if exists:
+                damaged = await node.snapshot_runners.shared.run(lambda: set_aside_if_damaged(factory, owner))
+            store = Store.open(factory, owner, verified=True)
+        except FileLost:
+            if descriptor.logged is None:  # The node is starting.
+                raise
+            # Such a replica has no state, so a copy replaces its empty store before anything is written. Until then, it
+            # can vote, and a child shard can serve from its parent's store.
+            store = Store.open(MemoryFactory(name=factory.name), owner, verified=True)
 
-        store = Store.open(factory, owner, verified=True)
         hosted = cls(descriptor, factory, node, store, await _load_machine(descriptor.group, node, store))
         if damaged:
             hosted.group.stats.damaged_stores += 1
@@ -276,7 +288,10 @@ class HostedGroup:
             async with self.flusher.idle():
                 self.store.close_reader()
                 await node.store_runner.run(self._set_aside)
-                self.flusher.store = self._open_store()
+                try:
+                    self.flusher.store = self._open_store(self._factory)
+                except FileLost:  # As in `open`.
+                    self.flusher.store = self._open_store(MemoryFactory(name=self._factory.name))
                 self._installer = self._create_installer()
             machine = await self.load_machine(self.store)
 
@@ -389,7 +404,7 @@ class HostedGroup:
         # The store of a follower stays at a split until the child's half has been copied.
         is_splitting = applier.is_paused_at_split or applier.is_store_frozen
         is_current = self.group.leads or (self.group.follows_closely and not is_splitting)
-        return self.has_own_store and is_current and self._has_room_for_log()
+        return self.has_own_store and is_current and self._node.services.has_room_for_log()
 
     def _is_copy(self, node: str) -> bool:
         """Return whether a node's replica of this group is an unconfirmed copy."""
@@ -525,7 +540,12 @@ class HostedGroup:
         if self.group.replica.is_frozen and not was_frozen:  # A recovery may already have replaced these slots.
             return False
 
-        installed = await self._installer.install(image, slot)
+        try:
+            installed = await self._installer.install(image, slot)
+        except FileLost as error:  # The process may hold the last copy of another shard, so it must not stop.
+            log.warning("snapshot not installed", extra=fields(group=self.group.id, why=str(error)))
+            self.on_store_lost()
+            installed = False
         if installed:
             self.check.forget_own()
         self._node.services.refresh()
@@ -645,20 +665,20 @@ class HostedGroup:
         await self._node.snapshot_runners.shared.run(lambda: None)
 
     def _log_needed_from(self) -> int | None:
-        """Return the slot after which the log must be kept for other replicas, or None if none of them needs it."""
+        """Return the slot after which the log must be kept beyond its limits, or None if nothing needs it."""
         slots = [self.source.needed_from, self.catching_up.needed_from]
-        if self._has_room_for_log():  # A follower keeps its log too, because it may lead when the copy ends.
+        if self._node.services.has_room_for_log():
+            if self._factory.is_lost:  # A start can rebuild the store only from the log.
+                return self.group.applier.base
+
+            # A follower keeps its log too, because it may lead when the copy ends.
             notices = self._node.services.peer_notices(self.group.id).values()
             slots += [notice.log_needed_from for notice in notices if notice.HasField("log_needed_from")]
         return min((slot for slot in slots if slot is not None), default=None)
 
-    def _has_room_for_log(self) -> bool:
-        # The margin keeps the log of a slow replica from filling the disk, which would stop all writes.
-        return self._node.space.has_room(self._node.config.log.retain_bytes)
-
-    def _open_store(self) -> Store:
+    def _open_store(self, factory: ConnectionFactory) -> Store:
         """Open the store as `self.store`, without verifying it. It is empty, or was verified when it was copied."""
-        self.store = Store.open(self._factory, self._owner, verified=True)
+        self.store = Store.open(factory, self._owner, verified=True)
         return self.store
 
     async def load_machine(self, store: Store, inherited: Leases | None = None) -> Machine:

@@ -38,14 +38,12 @@ from collections.abc import Collection, Mapping
 from math import inf
 from typing import NamedTuple, Protocol
 
-from ostraka._shared.releases import release_of_level
-from ostraka._shared.waiting import until
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import until
 from ostraka_server.driver.driver import SLOW_DISK_S
 from ostraka_server.epochs import Voters
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.disk_speed import has_long_syncs
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeId, State
 from ostraka_server.membership.notices import NoticeBoard
@@ -276,8 +274,6 @@ class Mover:
             return "a leadership transfer to end"
         if not group.has_own_store:
             return "the leader to finish copying its store"
-        if group.machine.level < Level.MEMBERSHIP:
-            return f"the upgrade to {release_of_level(Level.MEMBERSHIP)} or later"
 
         # Divergence does not delay a move that only replaces dead voters.
         removed = {replica: name for replica, name in group.voters.items() if replica not in next_voters}

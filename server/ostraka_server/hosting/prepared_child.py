@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.disk.store import ChildCopy, ConnectionFactory, Image, Owner, ReaderLimit, Store
 from ostraka_server.logging_setup import fields
 from ostraka_server.runner import Runner

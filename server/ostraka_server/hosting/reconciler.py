@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Protocol
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.gateway.local import LocalReplicas, published_shards
 from ostraka_server.gateway.routing import SYSTEM_GROUP

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Protocol
 
-from ostraka.clock import Clock, next_turn
+from ostraka._util.clock import Clock, next_turn
 from ostraka_server.disk.store import (
     ConnectionFactory,
     DamagedStore,

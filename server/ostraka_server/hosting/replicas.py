@@ -20,9 +20,9 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from ostraka._shared.background import Background
-from ostraka._shared.waiting import until, within
-from ostraka.clock import Clock, WallClock
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock, WallClock
+from ostraka._util.waiting import until, within
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.config import Config
@@ -109,6 +109,7 @@ class Replicas:
         self._board = board
         self._gateway = gateway
         self._storage = storage
+        self.files = storage.files
         self._clock = clock
         self._round_trip_to = round_trip_to
         self._round_trips = ShortestRoundTrips(round_trip_to)
@@ -119,7 +120,7 @@ class Replicas:
             config.limits.disk_reserve_bytes,
             storage.runner("disk"),
             clock,
-            storage.free_bytes,
+            storage.free_space,
             segment_bytes=config.log.segment_bytes,
         )
 
@@ -131,7 +132,16 @@ class Replicas:
         self.digest_checks: dict[int, DigestCheck] = {}
         """The comparison of state digests for each group, by group number."""
         self.disk = DiskMonitor(
-            config, self.hosted, self.reserve, self.log, self.driver, self._store_runner, clock, roster, board
+            config,
+            self.hosted,
+            self.reserve,
+            self.log,
+            self.driver,
+            self._store_runner,
+            clock,
+            roster,
+            board,
+            self.files,
         )
         self.local = LocalReplicas(RoutingTable(), self.groups)
         self.on_refresh: Callable[[], object] = lambda: None
@@ -219,6 +229,7 @@ class Replicas:
         revisions = {shard.group: shard.revision for shard in self.local.table.layout.shards}
         waits_for = self._mover.waits_for
         slowness = self.disk.cause_of_slow_syncs if self.disk.speed.is_slow else self._board.slowness
+        has_lost_files = bool(self.files.lost)
         notices = Notices(
             replicas=[
                 notice_of(hosted, revisions.get(number, 0), waits_for.get(number, ""), self._learners(hosted.group))
@@ -226,7 +237,8 @@ class Replicas:
             ],
             planned_splits=self.splits.planned(),
             directory_version=self._roster.directory.version,
-            free_bytes=max(0, self.reserve.free_bytes - self.reserve.needed_bytes),
+            free_bytes=0 if has_lost_files else self.reserve.spare_bytes,
+            has_lost_files=has_lost_files,
             discards=self.disk.recovery.discards,
             space=self.disk.recovery.copies.report(),
             is_stopping=self.is_stopping,
@@ -315,6 +327,7 @@ class Replicas:
         """
         background = Background()
         background.start(self.reserve.run())
+        background.start(self._storage.watch_files(self._clock))
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
@@ -432,6 +445,10 @@ class Replicas:
     async def host_all(self, children: Sequence[ChildShard]) -> None:
         for child in children:
             await self._host(child)
+
+    def has_room_for_log(self) -> bool:
+        # The margin keeps the log from filling the disk, which would stop all writes.
+        return not self.files.is_log_in_memory and self.reserve.has_room_for_log(self._parts.config.log.retain_bytes)
 
     def sources(self, group: int) -> Sources:
         return self._reports.sources(group)

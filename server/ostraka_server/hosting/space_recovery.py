@@ -13,7 +13,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.config import Config
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.log import AcceptorLog
@@ -129,6 +129,8 @@ class SpaceRecovery:
         self._forecast = _FreeSpaceForecast()
         self._reported_at: dict[tuple[int, bool], float] = {}
         """When a compaction was last reported, by its shard and by whether it has overridden a hold."""
+        self.is_log_in_memory = False
+        """Whether new segments take memory, so that the log must be as short as on a full disk."""
         self.copies = WaitingCopies(hosted, reserve, roster, board, clock)
         self.discards: Sequence[Discard] = ()
         """The compactions that this node requests with its notices."""
@@ -257,7 +259,8 @@ class SpaceRecovery:
         should_shorten = sum(sizes.values()) > self._segment_bytes
 
         for number, hosted in self._hosted.items():
-            if stays_full:  # The log would otherwise keep deleted data, and renewals would use up the reserve.
+            # The log would otherwise keep deleted data, and renewals would use up the reserve.
+            if stays_full or self.is_log_in_memory:
                 hosted.flusher.limit_log(short_bytes)
             elif should_shorten and self._are_replicas_caught_up(hosted):
                 # A log that exceeds its limit, even by one byte, loses its older half.

@@ -5,7 +5,6 @@ of the shard's leases to the parent and the child (`machine/lease/division.py`).
 
 The leader names the split key in its notices, and each other replica reports its progress in its own. These are hints.
 A replica that is not prepared does the work when it applies the split, which can delay its writes.
-A node before 0.7 neither sends nor reads reports about copies, so no feature level is needed.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
-from ostraka._shared.waiting import until
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import until
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.store import ReaderLimit
 from ostraka_server.hosting.hosted_group import HostedGroup
@@ -53,13 +52,13 @@ UPDATE_INTERVAL_S: Final = 0.25
 """How often a complete division catches up with the leases that have changed, and a copy's limits are checked."""
 
 PLANS_WAIT_S: Final = 0.5
-"""How long the leader waits for the other voters to report their plans. Releases before 0.5 report none."""
+"""How long the leader waits for the other voters to report their plans. A voter that is down reports none."""
 
 POLL_S: Final = 0.02
 """How often a wait for the other voters, or for the end of an earlier split, checks its condition."""
 
 AGREEMENT_WAIT_S: Final = 3.0
-"""How long the leader waits for every voter to confirm that it can make room. A node before 0.6 never does."""
+"""How long the leader waits for every voter to confirm that it can make room. A frozen one never does."""
 
 ESTIMATE_INTERVAL_S: Final = 1.0
 """The pause between two estimates of the new store, which shrinks while history is removed."""
@@ -238,7 +237,7 @@ class SplitPreparation:
         if has_many_leases and not (plan.is_divided and all(other.is_prepared for other in others)):
             return False
 
-        # A voter that is down, runs an older release or has discarded its copy is not worth waiting for.
+        # A voter that is down or has discarded its copy is not worth waiting for.
         copies = [plan.copy, *(other.copy for other in others)]
         has_quorum_copied = copies.count(PlannedSplit.COPIED) >= hosted.group.replica.quorum
         return has_quorum_copied or PlannedSplit.COPYING not in copies
@@ -265,9 +264,10 @@ class SplitPreparation:
         return plans
 
     def _other_voters(self, hosted: HostedGroup) -> dict[NodeId, Notices]:
+        """Return the notices of the other running voters. A split waits for none that has lost files."""
         others = hosted.group.replica.others
-        names = self._roster.names
-        return {node: notices for node, notices in self._board.current() if node in others and node in names}
+        voters = ((node, notices) for node, notices in self._board.current() if node in others)
+        return {node: notices for node, notices in voters if node in self._roster.names and not notices.has_lost_files}
 
     def _ensure_plan(self, hosted: HostedGroup, key: bytes) -> _Plan:
         """Return the plan for a split at `key`, which now expires in `KEPT_S`.

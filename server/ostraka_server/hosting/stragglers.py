@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.hosting.hosted_group import HostedGroup
 
 NO_GAIN_S: Final = 60.0

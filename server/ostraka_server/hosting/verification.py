@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 
-from ostraka._shared.waiting import until
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import until
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.disk.store import ConnectionFactory, DamagedStore, Owner, Store

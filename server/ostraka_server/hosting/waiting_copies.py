@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.store import HistoryPart
 from ostraka_server.hosting.history_budget import (
@@ -197,7 +197,8 @@ class WaitingCopies:
 
     def _notices_by_voter(self, hosted: HostedGroup) -> dict[str, Notices]:
         voters = hosted.group.voters.values()
-        return {node: notices for node, notices in self._notices_by_node().items() if node in voters}
+        running = self._notices_by_node().items()
+        return {node: notices for node, notices in running if node in voters and not notices.has_lost_files}
 
     def _reports(self) -> Iterator[SpaceReport]:
         return (notices.space for _, notices in self._board.current())
@@ -216,7 +217,7 @@ class WaitingCopies:
         size = hosted.sink.declined_bytes
         copy = WaitingCopy(group=number, work=Discard.SNAPSHOT, size_bytes=size, room_bytes=reserve.catch_up_bytes)
 
-        # A leader before release 0.6 reports no size, and keeps offering the same snapshot.
+        # Until the leader's report arrives, only the size of the declined snapshot is known.
         snapshot = self._reported_snapshot(hosted) or StoreSize(data_bytes=size)
         parts = list(map(HistoryPart, snapshot.part_revisions, snapshot.part_bytes))
 

@@ -92,6 +92,11 @@ def leases_in(claims: Iterable[Claim]) -> Iterator[int]:
     return (int.from_bytes(claim.start[1:]) for claim in claims if claim.is_of_lease)
 
 
+def written_keys_in(claims: Iterable[Claim]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the key ranges that the claims write. An end of b"" means unbounded."""
+    return ((claim.start[1:], claim.end[1:]) for claim in claims if claim.writes and claim.start.startswith(_KEY))
+
+
 def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
     """Yield a claim for each accessed range in `spans` that must be isolated from cross-shard transactions."""
     for namespace, start, end, _, writes, isolated in spans:
@@ -171,6 +176,13 @@ class Claims:
                 if not is_ignored and claim.conflicts_with(held):
                     return True
         return False
+
+    def rivals(self, wanted: Iterable[Claim]) -> Iterator[bytes]:
+        """Yield the holder of each claim that conflicts with `wanted`. A holder may repeat."""
+        for claim in wanted:
+            for holder, held in self._candidates(claim):
+                if claim.conflicts_with(held):
+                    yield holder
 
     def contended_key(self, wanted: Iterable[Claim]) -> bytes:
         """Return a single key in `wanted` that conflicts with a claim on that key alone, or b""."""

@@ -43,6 +43,8 @@ class DecodedEntry(NamedTuple):
     """Whether the entry's time is recorded even if it creates no revision."""
     metering: Metering | None = None
     """The entry's work for quotas."""
+    time_min: int = 0
+    """The lowest logical time that the entry may have."""
 
 
 _NO_OP = DecodedEntry(Level.FIRST, wall_ms=0, group_ms=0, commands=())
@@ -71,4 +73,5 @@ def decode_entry(slot: int, payload: bytes) -> DecodedEntry:
         entry.follows_loss,
         entry.marks_time,
         entry.metering if entry.format >= Level.QUOTAS and entry.HasField("metering") else None,
+        entry.time_min,
     )

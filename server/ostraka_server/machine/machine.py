@@ -61,8 +61,9 @@ from ostraka_server.machine.mvcc.layers import Layers, stopped_clock
 from ostraka_server.machine.mvcc.revision_times import RevisionTimes
 from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
 from ostraka_server.machine.mvcc.stepwise import Steps, Unfinished, finish
+from ostraka_server.machine.mvcc.timeline import Timeline
 from ostraka_server.machine.mvcc.walk import RowsAt
-from ostraka_server.machine.older_levels import clear_newer_fields
+from ostraka_server.machine.older_levels import clear_newer_fields, is_unknown_read
 from ostraka_server.machine.records import Records, Stored
 from ostraka_server.machine.restore import CLOSED, Restore
 from ostraka_server.machine.sessions import Session, Sessions, is_final
@@ -131,12 +132,16 @@ class Machine:
         """The shard's key range. Callers must not modify it."""
         self._history = History()
         self._times = RevisionTimes()
+        self.timeline = Timeline()
+        """The logical clock, and the times of the changes. Callers must not modify them."""
         self._sessions = Sessions()
         self.staging = Staging(self.key_range)
         """The staged (prepared) parts of cross-shard transactions. Callers must not modify them."""
         self.lessor = Lessor(self._layers, self.key_range, self.staging.claims)
         """The leases and locks. Callers must not modify them."""
-        self._participant = Participant(self.key_range, self._layers, self.lessor, self.staging, self.rows_at)
+        self._participant = Participant(
+            self.key_range, self._layers, self.lessor, self.staging, self.timeline, self.rows_at
+        )
         leases = self.lessor.leases
         locks = self.lessor.locks
         if inherited is not None:
@@ -151,6 +156,7 @@ class Machine:
             self.key_range,
             self._history,
             self._times,
+            self.timeline,
             self._sessions,
             leases,
             locks,
@@ -409,6 +415,9 @@ class Machine:
         heals_times = self._level >= Level.HEALING_TIMES
         if self._revision != revision_before or (entry.marks_time and heals_times):
             digest.revision_time(self._times.note(entry.wall_ms, self._revision, may_go_back=heals_times))
+        if self._revision != revision_before and self.timeline.now:
+            digest.logical_time(self.timeline.now)
+            self.timeline.note_change(revision_before, entry.wall_ms)
         self._executed = results, digest.value()
 
     def _raise_level(self, entry: DecodedEntry, digest: StateDigest) -> None:
@@ -434,6 +443,8 @@ class Machine:
             self.staging.begin_entry(entry.ballot)  # From here on, a deposed coordinator cannot commit.
             self._participant.slot = slot
             self._participant.level = level
+        if level >= Level.SNAPSHOTS:
+            self.timeline.advance(entry.wall_ms, entry.time_min)
 
     def _skip_to(self, revision: int, digest: StateDigest) -> None:
         self._history.skip(self._revision, revision)
@@ -482,6 +493,9 @@ class Machine:
         spec, request = table.request_in(command)
         if self._level < HIGHEST:
             # Replicas of an older release ignore the fields that they do not know, and this one must agree with them.
+            if is_unknown_read(spec, self._level):
+                command.ClearField("request")
+                spec, request = table.request_in(command)
             clear_newer_fields(spec, request, self._level)
         is_stamped = command.HasField("actor") and self._level >= Level.LEASE_OWNERS
         self.lessor.actor = command.actor if is_stamped else None
@@ -732,12 +746,14 @@ class Machine:
         if rejected is not None:
             return rejected
         self._times.prune(revision)
+        self.timeline.prune(revision)
         digest.compact(revision)
         return CompactResult(self._revision)
 
     def _discard_history(self, revision: int) -> None:
         self._history.compact(revision, revision, keep_changes=True)
         self._times.prune(revision)
+        self.timeline.prune(revision)
 
     @property
     def is_cold(self) -> bool:

@@ -31,6 +31,8 @@ def clear_newer_fields(spec: CommandSpec[Any], request: Any, level: int) -> None
             request.ClearField("out_of_bounds")
         if spec is table.COMMIT and level < Level.SAVED_FAILURES:
             request.ClearField("failure")
+    elif spec is table.GETS and level < Level.SNAPSHOTS:
+        request.ClearField("revision")
     elif spec is table.FENCED:
         clear_newer_fields(*table.request_in(request), level)
     elif spec is table.BATCH:
@@ -42,10 +44,15 @@ def clear_newer_fields(spec: CommandSpec[Any], request: Any, level: int) -> None
                 clear_newer_fields(member, inner, level)
 
 
+def is_unknown_read(spec: CommandSpec[Any], level: int) -> bool:
+    """Return whether the release of a level lacks a read that today's nodes serve at every level."""
+    return level < Level.SNAPSHOTS and (spec is table.SNAPSHOT or spec is table.CUT)
+
+
 def _is_unknown_member(member: CommandSpec[Any], level: int) -> bool:
     # Releases 0.4 to 0.6 keep a member of level 11 at level 10, and their logs must replay with the same result.
     known_level = Level.RELEASE_0_4 if level == Level.UPDATES else level
-    return member.level > known_level
+    return member.level > known_level or is_unknown_read(member, level)
 
 
 def _clear_targets(compares: Iterable[Compare], level: int) -> None:

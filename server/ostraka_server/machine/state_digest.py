@@ -90,6 +90,10 @@ class StateDigest:
         """Hash the wall-clock time that was recorded for a log entry's revisions."""
         self._hash.update(_REVISION_TIME.pack(b"M", unix_ms))
 
+    def logical_time(self, time: int) -> None:
+        """Hash the logical time of a log entry's revisions."""
+        self._hash.update(_REVISION_TIME.pack(b"@", time))
+
     def reject(self, reason: common_pb2.Reason.ValueType) -> None:
         self._hash.update(_REJECTED.pack(b"R", reason))
 

@@ -7,13 +7,13 @@ put. The rules are in "Updates" in DESIGN.md, and are part of the entry format.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 
 from ostraka.v1 import common_pb2
-from ostraka.v1.kv_pb2 import IncrementRequest, PutRequest, UpdateRequest
+from ostraka.v1.kv_pb2 import IncrementRequest, UpdateRequest
 from ostraka_server.commands.results import Rejected
 from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Lessor
+from ostraka_server.machine.lease.pending_puts import NO_PENDING_PUTS, PendingPuts
 from ostraka_server.values import Row
 
 COUNTER_MIN = -(1 << 63)
@@ -41,7 +41,7 @@ def evaluate(
     prev: Row | None,
     lessor: Lessor,
     revision: int,
-    pending: Sequence[tuple[PutRequest, Lease]] = (),
+    pending: PendingPuts = NO_PENDING_PUTS,
 ) -> Outcome | Rejected | None:
     """Return the outcome of a well-formed update, an error, or None if the update has nothing to change.
 

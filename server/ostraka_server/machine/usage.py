@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from ostraka._shared.recipe_keys import QUEUES, escaped
+from ostraka._protocol.recipe_keys import QUEUES, escaped
 from ostraka_server.commands.bounds import Bounds, PrefixMap, prefix_within
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.mvcc.budget import ScanBudget

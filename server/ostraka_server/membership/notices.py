@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.membership.directory import NodeId
 from ostraka_server.wire.membership_pb2 import Move, Notice, Notices, Observations
 

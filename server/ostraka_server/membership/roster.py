@@ -52,8 +52,6 @@ class Roster:
         """The nodes that have recently tried to join, by name."""
         self.founders: frozenset[str] = frozenset()
         """The names of the nodes that formed the cluster."""
-        self.with_join: set[NodeId] = set()
-        """The admitted nodes, including this one, that are known to run with the setting `join`."""
         self.etcd_addresses: dict[str, EtcdContact] = {}
         """The addresses of etcd's API that each name has last advertised to this process."""
         self.listeners: list[Callable[[], object]] = []

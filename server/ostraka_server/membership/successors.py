@@ -104,6 +104,8 @@ def why_unfit(node: NodeRecord, notices: Notices | None, replica: Notice | None)
         return f"node {node.name} is unreachable"
     if notices.is_stopping:
         return f"node {node.name} is stopping"
+    if notices.has_lost_files:
+        return f"node {node.name} has lost data files"
     if not notices.free_bytes:
         return f"the disk of node {node.name} is full"
     if replica is not None and replica.diverged:

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
 from itertools import accumulate
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
@@ -17,7 +16,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka_server.metrics.histogram import Histogram
 
 STEP_LINES: Final = 500
@@ -30,6 +29,8 @@ Labels = tuple[str, ...]
 Value = float | Histogram
 Labelled = Mapping[Labels, Value]
 """The samples of one Prometheus metric from one source, keyed by their label values."""
+Disguise = Callable[[str], str]
+"""Returns what a scrape shows in place of a name that a user has chosen."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +67,7 @@ class Metrics:
     """The metrics of one node. Each node has its own registry, because several nodes can share a process."""
 
     def __init__(self) -> None:
-        self._readers: list[Callable[[], list[_Reading]]] = []
+        self._readers: list[Callable[[Disguise | None], list[_Reading]]] = []
         self._of_process = CollectorRegistry()
         ProcessCollector(registry=self._of_process)
         PlatformCollector(registry=self._of_process)
@@ -76,21 +77,37 @@ class Metrics:
         """Export `metrics`, reading their values from `source`."""
         self.show_each(metrics, (), lambda: {(): source})
 
-    def show_each(self, metrics: Iterable[Metric[S]], labels: Labels, of: Callable[[], Mapping[Labels, S]]) -> None:
+    def show_each(
+        self,
+        metrics: Iterable[Metric[S]],
+        labels: Labels,
+        of: Callable[[], Mapping[Labels, S]],
+        *,
+        are_names: bool = False,
+    ) -> None:
         """Export `metrics` for a changing set of sources.
 
-        `of` is called once per scrape and returns the sources, keyed by their values of `labels`.
+        `of` is called once per scrape and returns the sources, keyed by their values of `labels`. With `are_names`,
+        users have chosen these values, so not everyone may see them.
         """
-        self._readers.append(partial(_read, tuple(metrics), labels, of))
+        definitions = tuple(metrics)
 
-    async def exposition(self) -> bytes:
+        def read(disguise: Disguise | None) -> list[_Reading]:
+            sources = of()
+            if are_names and disguise is not None:
+                sources = {tuple(map(disguise, names)): source for names, source in sources.items()}
+            return _read(definitions, labels, sources)
+
+        self._readers.append(read)
+
+    async def exposition(self, disguise: Disguise | None = None) -> bytes:
         """Return the current values of all metrics in the Prometheus text format 0.0.4.
 
         A node with many shards has tens of thousands of lines, so other work runs between the steps.
         """
         pieces = []
         step_lines = 0
-        for piece in self.pieces():
+        for piece in self.pieces(disguise):
             pieces.append(piece)
             step_lines += piece.count(b"\n")
             if step_lines >= STEP_LINES:
@@ -98,17 +115,16 @@ class Metrics:
                 await next_turn()
         return b"".join(pieces)
 
-    def pieces(self) -> Iterator[bytes]:
+    def pieces(self, disguise: Disguise | None = None) -> Iterator[bytes]:
         """Yield the text of `exposition` in pieces of about `STEP_LINES` lines at most."""
         for read in self._readers:
-            for reading in read():
+            for reading in read(disguise):
                 yield from _render(reading)
         yield generate_latest(self._of_process)
 
 
-def _read(metrics: Iterable[Metric[S]], labels: Labels, of: Callable[[], Mapping[Labels, S]]) -> list[_Reading]:
+def _read(metrics: Iterable[Metric[S]], labels: Labels, sources: Mapping[Labels, S]) -> list[_Reading]:
     """Read each metric from all sources. This is one step, because a source such as a replica may be closed later."""
-    sources = of()
     readings = []
     for metric in metrics:
         values = []

@@ -14,10 +14,11 @@ from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.orca import LoadService
 from ostraka_server.api.grpc.server import Server, check_address, listen, new_server
 from ostraka_server.api.grpc.services import add_services, service_names
-from ostraka_server.api.http.browser.pages import data_browser
+from ostraka_server.api.http.browser.pages import data_browser, locks_page
 from ostraka_server.api.http.page_server import Handler, PageServer, Restricted
-from ostraka_server.api.http.pages import pages
+from ostraka_server.api.http.pages import probes
 from ostraka_server.api.http.status_page import status_page
+from ostraka_server.api.http.strangers import closed_to_strangers, metrics_page
 from ostraka_server.calls.unsent import Ending, UnsentResponses
 from ostraka_server.config import Address, Config
 from ostraka_server.logging_setup import fields
@@ -124,7 +125,7 @@ class MachinePorts:
     def _pages(self) -> dict[str, Handler | Restricted]:
         node = self._node
         problems = partial(node_problems, node.gateway, node.status.problems)
-        handlers: dict[str, Handler | Restricted] = {**pages(self._metrics.exposition, problems)}
+        handlers: dict[str, Handler | Restricted] = {**probes(problems)}
 
         def has_cluster() -> bool:
             return node.status.header.cluster != 0
@@ -138,8 +139,13 @@ class MachinePorts:
                 node.top,
                 has_data_browser=node.config.data_browser,
             )
-            handlers |= data_browser(node.config, node.gateway, node.guard, node.surroundings.clock)
-        return handlers
+            for handlers_of in (locks_page, data_browser):
+                handlers |= handlers_of(
+                    node.config, node.gateway, node.guard, node.surroundings.clock, lambda: node.status.members
+                )
+
+        metrics = metrics_page(self._metrics, node.guard, lambda: node.status.header.cluster)
+        return {"/metrics": metrics, **closed_to_strangers(handlers, node.guard)}
 
     def _times_full(self) -> int:
         """Return how often the gRPC servers have been at their limit on connections."""

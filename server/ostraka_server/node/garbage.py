@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 
 MANY_STREAMS = 500
 INTERVAL_S = 0.25

@@ -18,8 +18,8 @@ from prometheus_client.core import CounterMetricFamily as C
 from prometheus_client.core import GaugeMetricFamily as G
 from prometheus_client.core import HistogramMetricFamily as H
 
-from ostraka._health.reports import blocked
-from ostraka.clock import WallClock
+from ostraka._protocol.health.reports import blocked
+from ostraka._util.clock import WallClock
 from ostraka.v1.access_pb2 import AccessMode
 from ostraka.v1.cluster_pb2 import Node, NodesResponse
 from ostraka.v1.common_pb2 import Reason
@@ -1229,8 +1229,10 @@ def show_serving(metrics: Metrics, serving: Serving) -> None:
     metrics.show(OF_ROUTING, replicas.local.table)
     metrics.show(OF_DISK, replicas.reserve)
     metrics.show_each(OF_LAST_BACKUP, (), lambda: last_backup(replicas))
-    metrics.show_each(OF_QUOTA, ("prefix",), quotas)
-    metrics.show_each(OF_QUEUE, ("queue",), lambda: by_queue({} if serving.census is None else serving.census.counts))
+    metrics.show_each(OF_QUOTA, ("prefix",), quotas, are_names=True)
+    metrics.show_each(
+        OF_QUEUE, ("queue",), lambda: by_queue({} if serving.census is None else serving.census.counts), are_names=True
+    )
     metrics.show(OF_TRANSACTIONS, serving.transactions)
     metrics.show_each(OF_GROUP, BY_GROUP, lambda: by_group(replicas.groups))
     metrics.show_each(OF_DIGEST_CHECK, BY_GROUP, lambda: by_group(replicas.digest_checks))

@@ -13,14 +13,15 @@ from functools import partial
 from math import inf
 from typing import Protocol
 
-from ostraka._shared.background import Background
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import within
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.editor import PolicyEditor
 from ostraka_server.access.guard import Guard
 from ostraka_server.access.leases import LeaseScreen
 from ostraka_server.access.source import PolicySource
+from ostraka_server.access.strangers import Admission
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.admin.rpc import Parts, Running
@@ -43,7 +44,6 @@ from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.shard_client import Relays, Remote, ShardClient
 from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import State
 from ostraka_server.membership.notices import NoticeBoard
@@ -54,7 +54,6 @@ from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.discovery import ClusterDiscovery
 from ostraka_server.peers.founding import Founding
-from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
 from ostraka_server.peers.round_trips import RoundTrips
 from ostraka_server.peers.unary import PeerTransport
@@ -126,7 +125,6 @@ class Node:
         Raises DirectoryRefused if the data directory cannot be used.
         """
         clock = surroundings.clock
-        clients = surroundings.clients
         self.config = config
         self.surroundings = surroundings
         self.serving: Serving | None = None
@@ -143,13 +141,12 @@ class Node:
         self._running: Running | None = None
         self._reporting_parts: list[ReportingPart] = []
 
-        self.round_trips = RoundTrips(config.node, clock, surroundings.wall)
+        self.round_trips = RoundTrips(config.node, clock)
         self.etcd_setting = EtcdPrefix(lambda: self._system)
         self.gateway = self._new_gateway()
         self.handshake = self._new_handshake()
         self.roster = self.handshake.roster
         self.board = NoticeBoard(clock)
-        addresses = self.roster.client_addresses
         book = self.handshake.book
         sockets = surroundings.sockets
         # `self.rpcs` needs the peers and is constructed below, so the lambda looks it up when an RPC arrives.
@@ -160,7 +157,6 @@ class Node:
         self._discovery = ClusterDiscovery(
             config, self.handshake, self.peers, sockets, surroundings.storage, clock, self._on_pending
         )
-        self.remote = LegacyAdapter(self.peers, self.handshake, clients, addresses, clock, surroundings.random)
         self.links = Links(config.node, book.addresses, surroundings.wall.unix_ms(), self.peers, clock)
 
         self.clocks = ClockOffsets(config.node, clock, surroundings.wall)
@@ -170,7 +166,7 @@ class Node:
         self._register(self.access)
 
         self._samples = CallSamples(self.gateway.tally, clock, surroundings.cpu_seconds)
-        self._stalls = Stalls(config.node, clock, surroundings.cpu_seconds)
+        self._stalls = Stalls(config.node, clock, surroundings.cpu_seconds, surroundings.thread_waits)
         self.status = NodeStatus(
             config,
             self.peers,
@@ -219,6 +215,7 @@ class Node:
             self.clocks,
             self.config.access.admin_token_file,
             AUDIENCES,
+            admission=Admission.of(self.config),
             etcd_root_is_admin=self.config.etcd.root_is_admin,
             observer=self.gateway.observer,
         )
@@ -262,12 +259,12 @@ class Node:
         def has_level(level: int) -> bool:
             return self.serving is not None and self.serving.control.upgrade.is_complete(level)
 
-        founding = Founding(self.config, self.handshake, self.peers, self.surroundings.sockets, clock, has_level)
+        self.founding = Founding(self.config, self.handshake, self.peers, self.surroundings.sockets, clock, has_level)
         return Dispatcher(
             Parts(
                 status=self.status,
                 gateway=self.gateway,
-                founding=founding,
+                founding=self.founding,
                 access=self.access,
                 audit=self.audit,
                 audiences=AUDIENCES,
@@ -283,7 +280,6 @@ class Node:
             self._serve_peer,
             self.surroundings.clients,
             addresses=self.roster.client_addresses,
-            levels=self.handshake.levels,
             relays=self.links.relays,
             clock=self.surroundings.clock,
         )
@@ -334,9 +330,9 @@ class Node:
             level_rejection=control.upgrade.command_rejection,
             shortage=replicas.disk.shortage,
         )
-        self.queues.open(replicas.local, replicas.cluster, control.upgrade.rejection)
+        self.queues.open(replicas.local, replicas.cluster)
         transactions = open_gateway(
-            self.gateway, replicas.local, executor, config, self.remote, self.links.relays, addresses, clock
+            self.gateway, replicas.local, executor, config, self.peers, self.links.relays, addresses, clock
         )
         reporter = Reporter(
             self.peers,
@@ -355,7 +351,7 @@ class Node:
             transactions=transactions,
             control=control,
             reporter=reporter,
-            quotas=QuotaKeeper(replicas.local, executor, control.upgrade, roster, clock, self.surroundings.random),
+            quotas=QuotaKeeper(replicas.local, executor, roster, clock, self.surroundings.random),
             census=self._census_for(replicas),
             since=clock.now(),
         )
@@ -408,14 +404,13 @@ class Node:
             clients=self.rpcs,
             clock=self.surroundings.clock,
             wall=self.surroundings.wall,
-            rejection=serving.control.upgrade.rejection,
             round_trip_to=self.round_trips.to,
         )
 
     def _editor_for(self, serving: Serving) -> PolicyEditor:
         system = serving.replicas.hosted[SYSTEM_GROUP]
         clock = self.surroundings.clock
-        return PolicyEditor(self.config, self.access, system, serving.control.upgrade, clock, self.clocks)
+        return PolicyEditor(self.config, self.access, system, clock, self.clocks)
 
     def _etcd_pin_for(self, serving: Serving) -> EtcdPin:
         return EtcdPin(
@@ -424,7 +419,6 @@ class Node:
             serving.replicas,
             self.gateway,
             self.admin.call,
-            serving.control.upgrade,
             roster=self.roster,
             is_reachable=self.peers.is_reachable,
             clients=self.rpcs,
@@ -447,14 +441,11 @@ class Node:
         """Connect the log of slow requests, the audit log and the event log to the requests of clients."""
         config = self.config
         observer = self.gateway.observer
-        system = replicas.groups[SYSTEM_GROUP]
         slow_ms = config.logging.slow_request_ms
         observer.slow_s = slow_ms / 1000 if slow_ms else inf
         observer.slow_log.disk_waits = replicas.driver.long_disk_waits
         observer.audit(config.access.audit_prefixes, self.audit.write)
-        observer.incidents = RequestEvents(
-            config.node, events.record, lambda: system.machine.level >= Level.REQUEST_EVENTS, self.surroundings.clock
-        )
+        observer.incidents = RequestEvents(config.node, events.record, self.surroundings.clock)
 
     def stop(self) -> None:
         """Begin a graceful shutdown. `run` returns when it is complete."""
@@ -487,7 +478,6 @@ class Node:
             await background.cancel()
             await ports.close()
             await self.top.close()
-            await self.remote.close()
             await self.surroundings.clients.close()
             await self.peers.close()
             self.access.close()
@@ -515,10 +505,9 @@ class Node:
         )
         await replicas.open()
         self._system = replicas.groups[SYSTEM_GROUP]
-        await self.access.open(replicas.hosted[SYSTEM_GROUP])
+        await self.access.open(replicas.hosted[SYSTEM_GROUP], replicas.cluster)
         self.peers.loss_listeners.append(replicas.suspect)
-        deliver = partial(self.remote.receive, replicas.receive)
-        self.handshake.serve(replicas.log, replicas.groups.values(), deliver)
+        self.handshake.serve(replicas.log, replicas.groups.values(), replicas.receive)
         return replicas
 
     async def _serve(self, replicas: Replicas, ports: Ports) -> None:
@@ -563,11 +552,10 @@ class Node:
 
     def _running_for(self, serving: Serving) -> Running:
         """Construct the components of the third phase, which the administrative RPCs use."""
-        upgrade = serving.control.upgrade
         clock = self.surroundings.clock
         return Running(
             recovery=self._recovery_for(serving),
-            backups=Backups(self.config, serving.replicas, upgrade, self.roster, clock, self.clocks),
+            backups=Backups(self.config, serving.replicas, self.roster, clock, self.clocks),
             checker=self._checker_for(serving),
             editor=self._editor_for(serving),
             etcd=self._etcd_pin_for(serving),

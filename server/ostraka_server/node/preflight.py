@@ -13,15 +13,19 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple
 
-from ostraka.clock import BootClock, SystemWallClock
-from ostraka.tls import CertificateError
+from ostraka._transport.tls import CertificateError
+from ostraka._util.clock import SystemWallClock
+from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.access.credentials import AdminToken
-from ostraka_server.api import AddressMissing
+from ostraka_server.access.freshness import Stamp
+from ostraka_server.access.strangers import Admission
+from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc.server import check_address
 from ostraka_server.config import Config
 from ostraka_server.disk.directory import data_directory
-from ostraka_server.disk.directory.data_directory import DirectoryRefused
+from ostraka_server.disk.directory.data_directory import DirectoryInaccessible, DirectoryRefused
 from ostraka_server.disk.directory.disk_reserve import free_bytes, inode_shortage
+from ostraka_server.disk.directory.storage import ACCESS_FILE
 from ostraka_server.disk.log.acceptor import LOG_MISSING
 from ostraka_server.disk.log.format import segment_numbers
 from ostraka_server.disk.store import StoreError, check_sqlite
@@ -31,7 +35,7 @@ from ostraka_server.node.memory import usable_bytes
 from ostraka_server.paxos.formation import FormationStage
 from ostraka_server.status.forecasts import of_cas_and_clients, of_memory
 from ostraka_server.status.problems import of_certificate, of_split_settings
-from ostraka_server.tls.certificates import Certificates, shared_ca_problem
+from ostraka_server.tls.certificates import Certificates
 
 Check = Callable[[Config], Iterable[str]]
 """Yields its warnings, and raises its error."""
@@ -46,7 +50,33 @@ class Result(NamedTuple):
 
 def check(config: Config) -> Result:
     """Run every check, so that one run reports all errors."""
-    return _run(config, [_check_directory, _check_etcd_limits, _check_admin_token])
+    result = _run(config, [_check_directory, _check_etcd_limits, _check_admin_token])
+    if Admission.of(config).checks_rpcs and not _is_access_on(config):
+        # A new cluster has no callers yet, and an operator with the emergency token can create their tokens.
+        is_being_set_up = config.access.admin_token_file is not None and not _may_have_data(config)
+        findings = result.warnings if is_being_set_up else result.errors
+        findings.append(
+            "callers on other hosts would be refused unless they send a token, because tls.client_ca is not set and "
+            "access control is not on: set tls.client_ca, give every caller a token and run `ostraka access on`, or "
+            "set require_tls = false to serve anyone"
+        )
+    return result
+
+
+def _may_have_data(config: Config) -> bool:
+    try:
+        return data_directory.inspect(config.data_dir, cluster=config.cluster, node=config.node) is not None
+    except (DirectoryInaccessible, DirectoryRefused):  # `_check_directory` reports these.
+        return True
+
+
+def _is_access_on(config: Config) -> bool:
+    """Return whether the node has last enforced mode `on`, in which every caller already has credentials."""
+    try:
+        stamp = Stamp.decode((config.data_dir / ACCESS_FILE).read_text("ascii", errors="replace"))
+    except OSError:
+        return False
+    return stamp is not None and stamp.mode == ACCESS_ON
 
 
 def restart_errors(config: Config, *, with_directory: bool) -> list[str]:
@@ -68,7 +98,7 @@ def _run(config: Config, further_checks: Iterable[Check]) -> Result:
     for run_check in checks:
         try:
             result.warnings.extend(run_check(config))
-        except (AddressMissing, CertificateError, DirectoryRefused, StoreError) as error:
+        except (PortTaken, CertificateError, DirectoryInaccessible, DirectoryRefused, StoreError) as error:
             result.errors.append(str(error))
 
     for obstacle in reachability.obstacles(config, certificates):
@@ -85,7 +115,7 @@ def _check_directory(config: Config) -> Iterator[str]:
     if found is None:
         yield f"{path} holds no data, so the node would start as a new one"
     elif found.stage is FormationStage.STARTED and not segment_numbers([file.name for file in path.glob("log/*")]):
-        raise DirectoryRefused(f"{path}: {LOG_MISSING}")
+        raise DirectoryInaccessible(f"{path}: {LOG_MISSING}")
 
     nearest_existing = next(directory for directory in (path, *path.parents) if directory.exists())
     free = free_bytes(nearest_existing)
@@ -98,20 +128,16 @@ def _check_directory(config: Config) -> Iterator[str]:
 def _check_own_directory(config: Config) -> Iterable[str]:
     path = config.data_dir.absolute()
     if data_directory.inspect(path, cluster=config.cluster, node=config.node) is None:
-        raise DirectoryRefused(f"{path} holds no data: correct the data_dir setting, or mount the node's volume")
+        raise DirectoryInaccessible(f"{path} holds no data: correct the data_dir setting, or mount the node's volume")
     return _check_directory(config)
 
 
 def _check_certificates(certificates: Certificates | None, config: Config) -> Iterator[str]:
-    for address in config.open_to_others:
-        yield f"anyone who can reach {address} can read and change all data: set tls.cert to enable TLS"
     if certificates is None:
         return
 
     for find in of_certificate, of_cas_and_clients:
         yield from (finding.message for finding in find(config.node, certificates, SystemWallClock()))
-    if problem := shared_ca_problem(config.tls):
-        yield problem
 
 
 def _check_host(config: Config) -> Iterator[str]:
@@ -126,13 +152,13 @@ def _check_etcd_limits(config: Config) -> Iterator[str]:
 
 
 def _check_admin_token(config: Config) -> Iterator[str]:
-    token = AdminToken(config.access.admin_token_file, BootClock())
+    token = AdminToken(config.access.admin_token_file)
     if not token.exists and token.problem:
         yield f"access.admin_token_file {config.access.admin_token_file} would be ignored: {token.problem}"
 
 
 def _check_listen_address(setting: str, config: Config) -> Iterable[str]:
-    """Raise AddressMissing if the node cannot listen on an address. This check has no warnings."""
+    """Raise PortTaken if the node cannot listen on an address. This check has no warnings."""
     address = getattr(config, setting)
     if address is not None:
         check_address(address, setting)

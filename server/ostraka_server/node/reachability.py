@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from ostraka.tls import client_contexts
+from ostraka._transport.tls import client_contexts
 from ostraka_server.config import ADVERTISED, Config
 from ostraka_server.tls.certificates import Certificates, names_in
 from ostraka_server.tls.faults import handshake, why_rejected

@@ -3,7 +3,7 @@
 1. Every `INTERVAL_S`, a worker thread looks at the attributes of the node's files. It runs the checks of `preflight.py`
    only if those have changed, while the checks fail, and every `FULL_INTERVAL_S` for the causes that no file shows.
 2. A fault is reported once it has lasted for `TOLERATED_S`. A certificate and its key are replaced one after the other,
-   an editor may delete a file before it writes it, and the node itself replaces its stores.
+   and an editor may delete a file before it writes it.
 3. The checks only report. They never stop the node, whose open files may be the last copy of the data.
 """
 
@@ -17,9 +17,8 @@ from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
-from ostraka._shared.phrases import counted
-from ostraka.clock import Clock
-from ostraka.tls import state_of
+from ostraka._transport.tls import state_of
+from ostraka._util.clock import Clock
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.disk.directory.data_directory import IDENTITY_FILE
 from ostraka_server.disk.directory.disk_reserve import inode_shortage
@@ -43,13 +42,6 @@ class ConfigFile(NamedTuple):
     load: Callable[[], Config]
 
 
-class Faults(NamedTuple):
-    """The result of one round of checks."""
-
-    errors: list[str]
-    lost: set[Path]
-
-
 class Rechecks:
     """Finds the reasons why a running node would not start again or reconnect."""
 
@@ -63,9 +55,9 @@ class Rechecks:
         self._runner = runner
         self._clock = clock
         self._log_limiter = LogLimiter(clock)
-        self._seen_since: dict[str | Path, float] = {}
-        """When each current error and each lost file was first seen."""
-        self._lasting = Faults([], set())
+        self._seen_since: dict[str, float] = {}
+        """When each current error was first seen."""
+        self._lasting: list[str] = []
 
         # Only the worker thread uses these.
         self._next = config
@@ -77,15 +69,7 @@ class Rechecks:
     def findings(self) -> Iterator[Finding]:
         """Yield the problems that have lasted. This is a check of the `ProblemMonitor`."""
         node = self._running.node
-        if lost := sorted(self._lasting.lost):
-            others = f" and {counted(len(lost) - 1, 'other file')}" if len(lost) > 1 else ""
-            yield Kind.FILES_DELETED.problem(
-                f"The data of {node} was deleted or replaced while the node was running: {lost[0]}{others}. Take a "
-                "backup now with `ostraka backup create`, and restart no node before that, because the running "
-                "processes may have the last copy. Then see OstrakaFilesDeleted in the runbook.",
-                f"data files of {node} had been deleted",
-            )
-        for error in self._lasting.errors:
+        for error in self._lasting:
             yield Kind.WOULD_NOT_RESTART.problem(
                 f"{node} would not start or reconnect, because {error.removesuffix('.')}.",
                 f"{node} would not have started or reconnected",
@@ -99,16 +83,14 @@ class Rechecks:
             await clock.sleep(self._pause_s())
             began = clock.now()
             try:
-                faults = await self._runner.run(self._check)
+                errors = await self._runner.run(self._check)
             except Exception:
                 if self._log_limiter.is_due("rechecks"):
                     log.exception("cannot repeat the checks of a start")
                 continue
 
-            seen: list[str | Path] = [*faults.errors, *faults.lost]
-            self._seen_since = {each: self._seen_since.get(each, began) for each in seen}
-            lasting = {each for each, since in self._seen_since.items() if began >= since + TOLERATED_S}
-            self._lasting = Faults([error for error in faults.errors if error in lasting], faults.lost & lasting)
+            self._seen_since = {error: self._seen_since.get(error, began) for error in errors}
+            self._lasting = [error for error, since in self._seen_since.items() if began >= since + TOLERATED_S]
 
     def _pause_s(self) -> float:
         """Return the time until the next round, which is early if a fault's tolerance ends before it."""
@@ -116,14 +98,14 @@ class Rechecks:
         remaining = (since + TOLERATED_S - now for since in self._seen_since.values())
         return min([INTERVAL_S, *(seconds for seconds in remaining if seconds > 0)])
 
-    def _check(self) -> Faults:
+    def _check(self) -> list[str]:
         """Run one round in the worker thread."""
-        inspection = self._in_use.inspect()
-        state = inspection.permissions, bool(inspection.lost), self._state_of_files()
+        has_lost_files = bool(self._in_use.lost)
+        state = self._in_use.permissions(), has_lost_files, self._state_of_files()
         now = self._clock.now()
         if state != self._checked_state or self._errors or now >= self._checked_at + FULL_INTERVAL_S:
             # For lost files, the check of the directory would advise a replacement, which must wait for the backup.
-            self._errors = list(self._find_errors(with_directory=not inspection.lost))
+            self._errors = list(self._find_errors(with_directory=not has_lost_files))
             self._checked_state = state
             self._checked_at = now
 
@@ -131,7 +113,7 @@ class Rechecks:
         with suppress(OSError):  # The check of the directory reports that.
             if shortage := inode_shortage(self._running.data_dir.absolute()):
                 errors.append(shortage)
-        return Faults(errors, inspection.lost)
+        return errors
 
     def _find_errors(self, *, with_directory: bool) -> Iterator[str]:
         if self._file is not None:

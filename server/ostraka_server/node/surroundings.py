@@ -6,13 +6,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random, SystemRandom
 
-from ostraka.clock import BootClock, Clock, SystemWallClock, WallClock, cpu_seconds
-from ostraka.transport import Transport
-from ostraka.transport.grpc import GrpcTransport
+from ostraka._transport import Transport
+from ostraka._transport.grpc import GrpcTransport
+from ostraka._util.clock import BootClock, Clock, SystemWallClock, WallClock, cpu_seconds
 from ostraka_server.config import Config
 from ostraka_server.disk.directory.storage import FileStorage, Storage
 from ostraka_server.disk.files_in_use import FilesInUse
 from ostraka_server.peers.sockets import Sockets, TcpSockets
+from ostraka_server.status.thread_waits import ThreadWaits, thread_waits
 from ostraka_server.tls.certificates import Certificates
 
 
@@ -27,9 +28,11 @@ class Surroundings:
     sockets: Sockets
     """Makes and accepts the replica connections between nodes."""
     clients: Transport
-    """Connects to the client ports of other nodes, for probes and for nodes of older releases."""
+    """Connects to the client ports of other nodes, for probes and for RPCs to a node without a replica connection."""
     cpu_seconds: Callable[[], float] = lambda: 0.0
     """Returns the CPU time that this process has used. The default always returns 0."""
+    thread_waits: Callable[[], ThreadWaits] = ThreadWaits
+    """Returns what the calling thread has waited for. The default reports nothing."""
 
 
 def this_machine(config: Config, certificates: Certificates | None, in_use: FilesInUse | None = None) -> Surroundings:
@@ -43,4 +46,5 @@ def this_machine(config: Config, certificates: Certificates | None, in_use: File
         sockets=TcpSockets(clock, certificates),
         clients=GrpcTransport(tls=certificates.as_client if certificates else None),
         cpu_seconds=cpu_seconds,
+        thread_waits=thread_waits,
     )

@@ -48,11 +48,6 @@ class PaxosConfig:
         return self.heartbeat_s / 3
 
     @property
-    def unreported_sync_s(self) -> float:
-        """How long a leader waits for the sync of a follower whose release does not report that it is syncing."""
-        return self.election_timeout_s / 2
-
-    @property
     def election_step_s(self) -> float:
         """In a new epoch or a succession, how much later each voter starts an election than the one before it."""
         return self.heartbeat_s / 2

@@ -14,7 +14,6 @@ Rule 4: The response to a fetch leaves out the entries that the follower holds o
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from math import inf
 
 from ostraka_server.paxos.acceptor import AHEAD_BYTES_MAX, AHEAD_ENTRIES_MAX
 from ostraka_server.paxos.messages import HeartbeatAck
@@ -24,16 +23,12 @@ from ostraka_server.values import Entry
 class Follower:
     """The replication to one follower under one ballot."""
 
-    def __init__(self, decided_through: int, sync_s: float) -> None:
-        """Assume that the follower has the leader's decided prefix, until its first acknowledgement.
-
-        `sync_s` is the time that a follower gets for a sync if its release does not report whether it is syncing.
-        """
+    def __init__(self, decided_through: int) -> None:
+        """Assume that the follower has the leader's decided prefix, until its first acknowledgement."""
         self.in_flight: dict[int, int] = {}
         """The slots in flight, in the order of sending. Each has the nonce of the last heartbeat before it."""
         self.overtaken_nonce = -1
         """The nonce of the last heartbeat that may have overtaken entries, or -1 if there was none."""
-        self._sync_s = sync_s
         self._has_through = decided_through
         """The follower has decided or accepted all slots through this one."""
         self._sizes: dict[int, int] = {}
@@ -43,10 +38,6 @@ class Follower:
         self._is_paused = False
         """Whether the follower has reached its limit, and is sent only the slot after `_has_through`."""
         self._acknowledged_nonce = 0
-        self._syncing_nonce = 0
-        """For an older release, an acknowledged nonce whose earlier entries the follower may still be syncing."""
-        self._synced_by = -inf
-        """The time by which that sync is assumed to have ended."""
 
     def take(self, entries: Sequence[Entry], nonce: int) -> Sequence[Entry]:
         """Return the first entries, as many as the follower has room for, and count them as in flight."""
@@ -73,7 +64,7 @@ class Follower:
                 del self.in_flight[slot]
         self._advance()
 
-    def acknowledged(self, ack: HeartbeatAck, decided_through: int, now: float) -> None:
+    def acknowledged(self, ack: HeartbeatAck, decided_through: int) -> None:
         """Record the acknowledgement of a heartbeat. `decided_through` is the leader's."""
         through = min(ack.decided_through, decided_through)  # The leader needs votes for all later slots.
         is_first_ack = not self._acknowledged_nonce  # Until then, `_has_through` is only an assumption.
@@ -86,12 +77,10 @@ class Follower:
 
         # A heartbeat is *settled* once the follower has voted for all entries that it received earlier. An entry that
         # was sent before such a heartbeat and has no vote is lost, unless the heartbeat may have overtaken it.
-        if self.in_flight:
-            settled = self._settled_nonce(ack, now)
-            if settled > self.overtaken_nonce:
-                lost = [slot for slot, nonce in self.in_flight.items() if nonce < settled]
-                for slot in lost:
-                    self._forget(slot)
+        if self.in_flight and not ack.is_syncing and ack.nonce > self.overtaken_nonce:
+            lost = [slot for slot, nonce in self.in_flight.items() if nonce < ack.nonce]
+            for slot in lost:
+                self._forget(slot)
 
         # Resuming only at half of the limit leaves the follower few large gaps to fetch, instead of many small ones.
         if self._is_paused:
@@ -115,19 +104,6 @@ class Follower:
 
         next_held = min((slot for slot in held if slot > first), default=decided_through + 1)
         return min(decided_through, next_held - 1)
-
-    def _settled_nonce(self, ack: HeartbeatAck, now: float) -> int:
-        """Return a nonce such that the follower has voted for all entries that it received before it, or 0."""
-        if ack.is_syncing is not None:
-            return 0 if ack.is_syncing else ack.nonce
-
-        # An older release does not report its syncs, so its acknowledgement counts once it has had time for one.
-        if now < self._synced_by:
-            return 0
-        settled = self._syncing_nonce
-        self._syncing_nonce = ack.nonce
-        self._synced_by = now + self._sync_s
-        return settled
 
     def _advance(self) -> None:
         """Extend `_has_through` over the consecutive slots for which the follower has voted."""

@@ -117,8 +117,9 @@ class Formation:
             raise FormationError(
                 f"the data directory of node {name!r} is new, but node {theirs.identity.node!r} has recorded "
                 f"another directory for {name!r}. A member's directory cannot be replaced by an empty one, "
-                "because it held the member's votes. Restore the old directory. If it is lost, the cluster needs "
-                f"release 0.3 or later to replace the node: {replacement_after_upgrade(name)}"
+                "because it held the member's votes. Restore the old directory. If it is lost and the cluster has "
+                f"been formed, start this node again and run `ostraka node replace {name}`. Otherwise no data is "
+                "stored yet: empty the data directories of all members"
             )
         self._check_replicas(theirs.identity)
 
@@ -169,14 +170,6 @@ class Formation:
         # A node starts only after every member has recorded the ids, so one such node is proof for all of them.
         any_has_started = any(heard.stage is FormationStage.STARTED for heard in agreeing.values())
         return any_has_started or agreeing.keys() == others
-
-
-def replacement_after_upgrade(node: str) -> str:
-    """Return the instructions for replacing a node's lost data directory in a cluster below feature level 10."""
-    return (
-        f"install this release on the other nodes, run `ostraka upgrade --finish --without {node}`, and then, while "
-        f"{node} runs with its empty data directory, run `ostraka node replace {node}`"
-    )
 
 
 def members_of(members: tuple[Identity, ...], group: int) -> Mapping[ReplicaId, str]:

@@ -13,7 +13,7 @@ Rule 9: Leadership is never handed to a follower that is behind, because the gro
 Rule 10: No voter keeps an *orphan*, an entry of an older ballot above the leader's last slot. Its proposer may be
 waiting for the outcome, and a later leader would adopt it. Such slots get no-ops, even if no write needs them.
 Rule 11: A leader keeps its role while the target of a transfer syncs its promise. The other voters would otherwise time
-out and start a competing election.
+out and start a competing election. Proposals pause for only one election timeout, because that sync may stall.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
-from ostraka._shared.batches import batches_by_size
+from ostraka._util.batches import batches_by_size
 from ostraka_server.epochs import SEAL_TAG, ends_epoch
 from ostraka_server.paxos.acceptor import Acceptor
 from ostraka_server.paxos.config import PaxosConfig
@@ -64,8 +64,6 @@ class LeadershipTransfer:
     deadline: float
     asked: bool = False
     """Whether the target has been sent its `TakeOver`."""
-    promising_until: float = -inf
-    """Until this time, the target's rejections mean that it is syncing the promise for its election."""
 
 
 class Leadership:
@@ -122,7 +120,7 @@ class Leadership:
         """The latest acknowledgement from each follower, and its arrival time."""
 
         # Replication
-        self._followers = {other: Follower(self.decided_through, config.unreported_sync_s) for other in others}
+        self._followers = {other: Follower(self.decided_through) for other in others}
         self.spare: Collection[ReplicaId] = ()
         """The followers that were not needed to choose the latest entry. `driver/deferral.py` delays their Accepts."""
         self._spare_reset_slot = self.next_slot
@@ -135,6 +133,8 @@ class Leadership:
 
         # Leadership transfer
         self.transfer: LeadershipTransfer | None = None
+        self._promising_until: dict[ReplicaId, float] = {}
+        """For each target that was sent a `TakeOver`, how long its rejections mean that it is syncing its promise."""
         self._successor: ReplicaId | None = None
         """The follower that `yield_leadership` has chosen, until `flush` sends it a `TakeOver`."""
         self._successors_tried: set[ReplicaId] = set()
@@ -330,7 +330,7 @@ class Leadership:
         self.heard[replica] = now
         self._acks[replica] = ack, now
         if replica in self._followers:
-            self._followers[replica].acknowledged(ack, self.decided_through, now)
+            self._followers[replica].acknowledged(ack, self.decided_through)
 
     def receive_learner_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> None:
         """Record that a learner receives this leader's heartbeats, which confirms nothing else."""
@@ -489,18 +489,13 @@ class Leadership:
         self._send_periodic_heartbeats(now, ready)
         return True
 
-    def prolong_transfer(self, sender: ReplicaId, promised: Ballot, now: float) -> bool:
-        """Give the target of a transfer more time if a rejection shows its own election. Return whether it does."""
-        transfer = self.transfer
-        if transfer is None or not sender == promised.replica == transfer.target or now >= transfer.promising_until:
-            return False
-        transfer.deadline = now + self._config.election_timeout_s
-        return True
+    def awaits_prepare(self, sender: ReplicaId, promised: Ballot, now: float) -> bool:
+        """Return whether a rejection only shows that the target of a transfer has begun its election (rule 11)."""
+        return sender == promised.replica and now < self._promising_until.get(sender, -inf)
 
     def on_pre_vote(self, candidate: ReplicaId) -> None:
-        """Stop prolonging a transfer whose target has begun another election, because its `Prepare` was lost."""
-        if self.transfer is not None and self.transfer.target == candidate:
-            self.transfer.promising_until = -inf
+        """Stop waiting for a target that has begun another election, because its `Prepare` was lost."""
+        self._promising_until.pop(candidate, None)
 
     def yield_leadership(self, candidates: Collection[ReplicaId], best: Collection[ReplicaId] = ()) -> bool:
         """Ask one of `candidates` to start an election without pausing proposals. Return False if none is suitable.
@@ -531,7 +526,7 @@ class Leadership:
         has_caught_up = ack.decided_through == self.decided_through and not ack.is_behind
         if has_caught_up and not transfer.asked:
             transfer.asked = True
-            transfer.promising_until = now + TRANSFER_TIMEOUTS_MAX * self._config.election_timeout_s
+            self._promising_until[transfer.target] = now + TRANSFER_TIMEOUTS_MAX * self._config.election_timeout_s
             ready.before_sync.append(Send(transfer.target, TakeOver(self.ballot)))
         elif ack.decided_through < self.decided_through and ack.nonce == self.nonce:
             # Only a response to the latest heartbeat triggers an early one, because duplicates would multiply.

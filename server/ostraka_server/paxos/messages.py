@@ -83,7 +83,7 @@ class Heartbeat:
     nonce: int
     decided_through: int
     unapplied: int = 0
-    """The number of decided entries that the leader has not applied (`lag.py`). It is 0 for releases before 0.6."""
+    """The number of decided entries that the leader has not applied (`lag.py`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,11 +95,11 @@ class HeartbeatAck:
     decided_through: int
     is_behind: bool = False
     """Whether the sender would have to catch up before it could serve as the leader (`lag.py`)."""
-    is_syncing: bool | None = False
-    """Whether votes of the sender are waiting for a sync (`follower.py`). It is None for releases before 0.6."""
+    is_syncing: bool = False
+    """Whether votes of the sender are waiting for a sync (`follower.py`)."""
     last_orphan: int = 0
     """The sender's highest undecided slot, if its entry is of an older ballot. The leader then fills the slots through
-    it with no-ops, because their proposer may be waiting. Otherwise, and for releases before 0.7, it is 0."""
+    it with no-ops, because their proposer may be waiting. Otherwise it is 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,8 +108,6 @@ class Fetch:
 
     ballot: Ballot
     first: int
-    is_pipelined: bool = True
-    """Whether the sender accepts several batches in response. Releases before 0.6 do not."""
 
 
 @dataclass(frozen=True, slots=True)

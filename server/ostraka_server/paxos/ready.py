@@ -19,7 +19,6 @@ class ServeDecided:
     ballot: Ballot
     first: int
     through: int
-    is_pipelined: bool = True
 
 
 @dataclass(slots=True, init=False)

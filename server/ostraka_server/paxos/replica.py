@@ -652,7 +652,7 @@ class Replica:
             through = self.leadership.fetch_through(sender, message.first)
         if through is None:
             return self._ignore("fetch of entries in flight")
-        self._ready.serve.append(ServeDecided(sender, message.ballot, message.first, through, message.is_pipelined))
+        self._ready.serve.append(ServeDecided(sender, message.ballot, message.first, through))
 
     def _on_decided(self, sender: ReplicaId, message: Decided, now: float) -> None:
         if self.leads:
@@ -901,7 +901,7 @@ class Replica:
     def _on_take_over(self, sender: ReplicaId, message: TakeOver, now: float) -> None:
         if sender != self.leader or message.ballot != self.ballot:
             return self._ignore("take-over from a leader of the past")
-        if not self._may_campaign or self._is_behind(now):  # A leader of a release before 0.5 does not check the lag.
+        if not self._may_campaign or self._is_behind(now):  # The leader may not know of the lag yet.
             return self._ignore("take-over by one that may not lead")
 
         # There is no pre-vote, because the other voters still vouch for the leader and would deny it.
@@ -951,7 +951,7 @@ class Replica:
             # A Nack reports no decided prefix, but a sender in a later epoch has decided at least the seal.
             self._on_later_epoch(sender, self.decided_through + 1, now)
         elif leadership is not None and message.ballot == leadership.ballot < message.promised:
-            if not leadership.prolong_transfer(sender, message.promised, now):
+            if not leadership.awaits_prepare(sender, message.promised, now):
                 self._step_down(now)
         elif campaign is not None and message.ballot == campaign.ballot < message.promised:
             self._campaign = None

@@ -11,7 +11,7 @@ from math import inf
 from statistics import median_low
 from typing import NamedTuple
 
-from ostraka.clock import Clock, WallClock
+from ostraka._util.clock import Clock, WallClock
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.wire.replica_pb2 import Report
 
@@ -19,7 +19,10 @@ OFFSET_MS_MAX = 1000
 """Two clocks agree if they differ by at most this much."""
 
 DISTRUST_MS = 10_000
-"""The distance from the median at which `unix_ms` disregards this node's clock. It exceeds the delay of a report."""
+"""The distance from the median at which `unix_ms` disregards this node's clock without a proof that it is wrong.
+
+It exceeds the delay of a report.
+"""
 
 EXPIRY_S = 30.0
 """A node's last report is disregarded once it is this old."""
@@ -48,6 +51,8 @@ class _Middle(NamedTuple):
     lower_ms: float
     upper_ms: float
     expires_at: float
+    tolerance_ms: int = DISTRUST_MS
+    """The distance from the median up to which this node's own time is used."""
 
 
 _UNKNOWN_MIDDLE = _Middle(-inf, inf, expires_at=-inf)
@@ -75,7 +80,7 @@ class ClockOffsets:
             report.clock_leads.add(node=node, lead_ms=sample.lead_ms)
 
     def receive(self, peer: NodeRecord, report: Report) -> None:
-        """Measure the sender's clock. Releases before 0.4 send no time."""
+        """Measure the sender's clock. A report without a valid time is ignored."""
         if not 0 < report.sent_unix_ms < _UNIX_MS_MAX:
             return
 
@@ -106,7 +111,7 @@ class ClockOffsets:
 
         elapsed_ms = 1000 * now
         median = round(min(max(own, self._middle.lower_ms + elapsed_ms), self._middle.upper_ms + elapsed_ms))
-        return median if abs(median - own) > DISTRUST_MS else own
+        return median if abs(median - own) > self._middle.tolerance_ms else own
 
     def _find_middle(self) -> _Middle:
         samples = self._current().values()
@@ -116,7 +121,8 @@ class ClockOffsets:
         origins_ms = sorted(sample.unix_ms - 1000 * sample.at for sample in samples)
         upper = len(origins_ms) // 2
         oldest_at = min(sample.at for sample in samples)
-        return _Middle(origins_ms[upper - 1], origins_ms[upper], expires_at=oldest_at + EXPIRY_S)
+        tolerance_ms = OFFSET_MS_MAX if self.disagreements() else DISTRUST_MS
+        return _Middle(origins_ms[upper - 1], origins_ms[upper], oldest_at + EXPIRY_S, tolerance_ms)
 
     def agreed_unix_ms(self, nodes: int) -> int:
         """Return the median of the clocks of a cluster with this many nodes, or 0 if one wrong clock could decide it.

@@ -1,8 +1,8 @@
 """The two ends of a connection between nodes, and the exchange of Hellos with which it starts.
 
-The node that connects sends a Hello, and repeats it whenever its contents change. If that node supports feature level
-10, the other node responds with its own Hello, a rejection, or both. Older releases neither send nor read a response.
-After that, the opposite direction carries only responses (`rpc.py`) and flow control (`send_window.py`).
+The node that connects sends a Hello, and repeats it whenever its contents change. The other node responds with its
+own Hello, a rejection, or both. After that, the opposite direction carries only responses (`rpc.py`) and flow control
+(`send_window.py`).
 """
 
 from __future__ import annotations
@@ -15,15 +15,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol, cast
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.config import Address
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers.admission.hellos import printable
 from ostraka_server.peers.frames import FrameReader, MalformedFrame, encode, other_protocol
-from ostraka_server.peers.kernel_window import KernelWindow, unsent_in_kernel
 from ostraka_server.peers.rpc import RpcClient, RpcServer, Serve, ServeUnary
 from ostraka_server.peers.send_queue import REQUESTS, Reassembler, SendQueue
 from ostraka_server.peers.send_window import SendWindow
@@ -58,9 +56,6 @@ class Handler(Protocol):
 
     def is_peer(self, peer: NodeRecord) -> bool:
         """Return whether a peer that was accepted earlier still is."""
-
-    def must_identify(self, node: str) -> bool:
-        """Return whether a connection to `node` may be used only after the node has responded with its Hello."""
 
     def on_connected(self, node: str, address: Address) -> None:
         """Record that a peer has identified itself at this address."""
@@ -108,14 +103,13 @@ class _Connection(asyncio.Protocol, ABC):
     """One end of a connection, which reads and writes frames."""
 
     def __init__(self, owner: ConnectionOwner) -> None:
-        self.written_bytes = 0
         self.peer: NodeRecord | None = None
         """The node at the other end, once its Hello has been accepted."""
         self._owner = owner
         self._reader = FrameReader()
         self._reassembler = Reassembler()
-        self._window: SendWindow | None = None
-        """The flow control for bulk data, or None until the peer's Hello shows that its release supports it."""
+        self._window = SendWindow(self.write, owner.clock)
+        """The flow control for bulk data."""
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -144,15 +138,9 @@ class _Connection(asyncio.Protocol, ABC):
         """Acknowledge a mark, which is a position in the peer's stream, or record the peer's acknowledgement of one."""
         if frame.HasField("mark"):
             self.write(encode(Frame(acknowledged=frame.mark)))
-            if self._window is not None:
-                self._window.peer_position = frame.mark
-        elif frame.HasField("acknowledged") and self._window is not None:
+            self._window.peer_position = frame.mark
+        elif frame.HasField("acknowledged"):
             self._window.acknowledge(frame.acknowledged)
-
-    @property
-    def buffered_bytes(self) -> int:
-        """The bytes that were written, and that the kernel has not taken yet."""
-        return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     def write(self, frame: bytes) -> bool:
         """Write a frame. Return False if it was lost, which happens only together with the connection."""
@@ -162,7 +150,6 @@ class _Connection(asyncio.Protocol, ABC):
             self.close()
             return False
         self._transport.write(frame)
-        self.written_bytes += len(frame)
         self._owner.frames_sent += 1
         self._owner.bytes_sent += len(frame)
         return True
@@ -226,19 +213,11 @@ class Outgoing(_Dialed):
         self.rpc = RpcClient(node, self, owner.clock)
         self._node = node
         self._address = address
-        self.queue = SendQueue(
-            KernelWindow(self, owner.clock), owner.clock, partial(owner.handler.sequence, node), self.rpc.flush_soon
-        )
+        self.queue = SendQueue(self._window, owner.clock, partial(owner.handler.sequence, node), self.rpc.flush_soon)
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
         self.queue.clear()
-
-    @property
-    def untransmitted_bytes(self) -> int:
-        if self._transport is None or self._transport.is_closing():
-            return 0
-        return self.buffered_bytes + unsent_in_kernel(self._transport)
 
     @property
     def has_queued_requests(self) -> bool:
@@ -277,11 +256,9 @@ class Outgoing(_Dialed):
         if rejection or peer is None or peer.name != self._node:
             raise PeerRejected(rejection or f"the node at this address is not the admitted node {self._node}")
 
+        if self.peer is None:
+            self._window.probe()
         self.peer = peer
-        self.queue.may_fragment = frame.hello.feature_level >= Level.FRAGMENTS
-        if frame.hello.feature_level >= Level.ACKNOWLEDGED_BYTES and self._window is None:
-            self._window = SendWindow(self.write, self._owner.clock)
-            self.queue.window = self._window
         handler.on_connected(self._node, self._address)
 
 
@@ -301,10 +278,8 @@ class Incoming(_Connection):
 
     def __init__(self, owner: ConnectionOwner) -> None:
         super().__init__(owner)
-        self.sends_reports = False
         self._rpc = RpcServer(owner.serve, self, owner.serve_unary)
-        self._queue: SendQueue | None = None
-        """Responses to a release before 0.7 need no queue, because nothing else travels in their direction."""
+        self._queue = SendQueue(self._window, owner.clock)
         self._is_closing = False
         """Whether the last Hello or rejection has been sent. The connection is closed `CLOSING_S` later."""
         self._is_dismissed = False
@@ -318,17 +293,14 @@ class Incoming(_Connection):
         self._transport = None
         self._owner.incoming.pop(self, None)
         self._rpc.close()
-        if self._queue is not None:
-            self._queue.clear()
+        self._queue.clear()
 
     @property
     def unsent_bytes(self) -> int:
-        return self.buffered_bytes if self._queue is None else self._queue.queued_bytes
+        return self._queue.queued_bytes
 
     def send_responses(self, lane: int, frame: Frame, size: int) -> None:
-        if self._queue is None:
-            self.write(encode(frame))
-        elif self._queue.queued_bytes > UNSENT_BYTES_MAX:
+        if self._queue.queued_bytes > UNSENT_BYTES_MAX:
             self.close()
         else:
             self._queue.send(lane, frame, size)
@@ -372,7 +344,7 @@ class Incoming(_Connection):
     def _receive_hello(self, hello: Hello) -> None:
         handler = self._owner.handler
         # Only the first Hello of a connection gets a response. A probe does not know who listens, so it names nobody.
-        expects_response = self.peer is None and hello.feature_level >= Level.MEMBERSHIP
+        expects_response = self.peer is None
         is_probe = expects_response and not hello.receiver
         try:
             peer = self._accept(hello)
@@ -390,17 +362,11 @@ class Incoming(_Connection):
         if self._is_closing:
             return
 
-        if self.peer is None:
-            self._owner.on_incoming(peer.name)
         self.peer = peer
-        self.sends_reports = hello.sends_reports
-
         if expects_response:
+            self._owner.on_incoming(peer.name)
             self.write(encode(Frame(hello=handler.hello())))
-            if hello.feature_level >= Level.ACKNOWLEDGED_BYTES:
-                self._window = SendWindow(self.write, self._owner.clock)
-                self._queue = SendQueue(self._window, self._owner.clock)
-                self._queue.may_fragment = True
+            self._window.probe()
 
     def _send_rejection(self, error: PeerRejected, *, is_probe: bool) -> None:
         may_exchange_hellos = isinstance(error, NotAdmitted)

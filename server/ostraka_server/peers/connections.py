@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
-from ostraka._shared.background import Background
-from ostraka._shared.batches import batches_by_size
-from ostraka.clock import Clock
+from ostraka._util.background import Background
+from ostraka._util.batches import batches_by_size
+from ostraka._util.clock import Clock
 from ostraka_server.calls.call import Call
 from ostraka_server.config import Address
 from ostraka_server.gateway.shard_client import Cancel, OnReply
@@ -131,10 +131,6 @@ class Peers:
         """Return whether there is a connection from `node` whose handshake was accepted."""
         return any(self._from(node))
 
-    def sends_reports(self, node: str) -> bool:
-        """Return whether `node` is connected and runs a release that sends status reports (`status/reporter.py`)."""
-        return any(incoming.sends_reports for incoming in self._from(node))
-
     @property
     def unsent_bytes(self) -> dict[str, int]:
         """The bytes that wait for the link to each node, on both connections."""
@@ -149,7 +145,7 @@ class Peers:
             link.say_hello()
 
     def send_report(self, report: Report) -> None:
-        """Send a status report and the log's sequence number to every connected node. Older releases ignore it."""
+        """Send a status report and the log's sequence number to every connected node."""
         for node in tuple(self._links):
             link = self._link(node)
             if link is not None:
@@ -190,7 +186,7 @@ class Peers:
     def request(self, node: str, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel | None:
         """Send a request. See `gateway.shard_client.Remote`.
 
-        This also requires a connection from the node, whose Hello shows which release the node currently runs.
+        This also requires a connection from the node, whose absence shows that the link is broken.
         """
         link = self._link(node)
         return link.rpc.send(call, on_reply, relay=relay) if link is not None and self.hears(node) else None
@@ -216,11 +212,9 @@ class Peers:
                 listener(node, intact)
 
     def _link(self, node: str) -> Outgoing | None:
-        """Return the connection to `node`, unless it might lead to another node with the same name."""
+        """Return the connection to `node` once it has identified itself. It might lead to another node until then."""
         link = self._links.get(node)
-        if link is not None and link.peer is None and self.handler.must_identify(node):
-            return None
-        return link
+        return None if link is None or link.peer is None else link
 
     def _from(self, node: str) -> Iterator[Incoming]:
         """Return the connections from `node` whose handshake was accepted."""

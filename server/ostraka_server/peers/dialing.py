@@ -19,9 +19,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from math import inf
 
-from ostraka._shared.waiting import Backoff, within
-from ostraka.clock import Timer
+from ostraka._protocol.releases import release_of_level
+from ostraka._util.clock import Timer
+from ostraka._util.waiting import Backoff, within
 from ostraka_server.config import Address
+from ostraka_server.levels import MINIMUM
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers.connection import ConnectionOwner, Outgoing, ProbeConnection
@@ -49,7 +51,7 @@ RESPONSE_TIMEOUT_S = 5.0
 
 _NOT_A_REPLICA_PORT = (
     "check that this is a replica port and not a client or HTTP port, that both nodes use TLS or neither does, "
-    "that its tls.node_names allows this node's certificate, and that it runs release 0.3 or later"
+    f"that its tls.node_names allows this node's certificate, and that it runs {release_of_level(MINIMUM)} or later"
 )
 
 log = logging.getLogger("ostraka.peers")
@@ -139,6 +141,10 @@ class Dialer:
                 await self._connect_until_lost(address)
             except (PeerRejected, OSError) as error:
                 failures[address] = error
+            except Exception as error:  # A bug must not end the dialing, or the peer would stay unreachable.
+                failures[address] = error
+                if self._owner.log_limiter.is_due(self._node, repr(type(error))):
+                    log.exception("internal error while connecting to a replica", extra=fields(node=self._node))
             else:
                 self._last_used = address
                 return True
@@ -175,7 +181,6 @@ class Dialer:
         node = self._node
         clock = self._owner.clock
         link = await self._sockets.connect(partial(Outgoing, self._owner, node, address), address)
-        connected_at = clock.now()
         try:
             link.check_name(node)
             link.say_hello()
@@ -190,10 +195,8 @@ class Dialer:
         if isinstance(link.error, PeerRejected):
             raise link.error
 
-        # Older releases do not respond to a Hello, so a connection that has lasted also counts as established.
-        now = clock.now()
-        was_established = link.peer is not None or now - connected_at > FLAPPING_S
-        if was_established:
+        if link.peer is not None:
+            now = clock.now()
             self._end_suspicion()
             since_previous_end_s = now - self._ended_at
             self._ended_at = now
@@ -205,14 +208,11 @@ class Dialer:
         raise ConnectionRefusedError("the peer closed the connection immediately; its log may give the reason")
 
     async def _until_ended(self, link: Outgoing) -> None:
-        """Wait until the connection ends. Raises TimeoutError if the peer must identify itself, and does not."""
+        """Wait until the connection ends. Raises TimeoutError if the peer does not identify itself."""
         clock = self._owner.clock
-        while True:
-            has_ended = await within(clock, clock.now() + RESPONSE_TIMEOUT_S, link.ended.wait())
-            if has_ended or link.peer is not None:
-                break
-            if self._owner.handler.must_identify(self._node):
-                raise TimeoutError(f"no response to a Hello: {_NOT_A_REPLICA_PORT}")
+        has_ended = await within(clock, clock.now() + RESPONSE_TIMEOUT_S, link.ended.wait())
+        if not has_ended and link.peer is None:
+            raise TimeoutError(f"no response to a Hello: {_NOT_A_REPLICA_PORT}")
         await link.ended.wait()
 
 

@@ -15,9 +15,9 @@ from collections.abc import Callable, Coroutine, Hashable
 from contextlib import suppress
 from typing import Any
 
-from ostraka._shared.background import Background
-from ostraka._shared.waiting import Backoff, Retry, within
-from ostraka.clock import Clock
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import Backoff, Retry, within
 from ostraka_server.config import Address, Config
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.logging_setup import fields
@@ -216,8 +216,8 @@ class ClusterDiscovery:
         try:
             while self._standing.application is application:
                 with suppress(OSError):
-                    free_bytes = await runner.run(self._storage.free_bytes)
-                    application.free_bytes = max(0, free_bytes - self._reserve_bytes)
+                    free = await runner.run(self._storage.free_space)
+                    application.free_bytes = max(0, free.data_bytes - self._reserve_bytes)
                 await self._clock.sleep(INTERVAL_S)
         finally:
             runner.close()

@@ -1,4 +1,4 @@
-"""Executes `ostraka init`, which forms a new cluster of nodes that have both `members` and `join`.
+"""Executes `ostraka init`, which is the only way to form a new cluster. Its nodes are those in `members`.
 
 Rule 1: nothing is recorded until every address in `members` and `join` has shown that its node has an empty data
 directory and has found no running cluster.
@@ -17,13 +17,12 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, TypeAlias
 
-from ostraka._shared.waiting import until, within
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import until, within
 from ostraka.v1.cluster_pb2 import InitResponse
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.config import Address, Config
-from ostraka_server.levels import Level
 from ostraka_server.paxos.formation import Announcement, FormationStage, PeerRejected
 from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.admission.hellos import Greeting
@@ -198,8 +197,6 @@ class Founding:
                 f"nodes {own.identity.node} and {name} disagree about the founders, because a data directory was "
                 "emptied while the cluster was forming. No data is stored yet: empty the founders' data directories"
             )
-        elif name in self._others and greeting.hello.feature_level < Level.INIT:
-            yield f"node {name} runs a release before 0.4, which does not support `ostraka init`: upgrade it"
 
     async def _probe_all(self, deadline: float) -> _Responses:
         config = self._config

@@ -11,8 +11,7 @@ and becomes unready only if a problem lasts for `GRACE_S`. So a restart or a cra
 Rule 5: requests go through a relay only to a node that this node is not linked to, and only if the relay is linked to
 both. A node that is down therefore causes no relaying.
 
-A closed connection is noticed within about 1 s, and a link that drops packets silently within 4.5 s. Older releases
-send no reports, so a connection in each direction counts as a link to them.
+A closed connection is noticed within about 1 s, and a link that drops packets silently within 4.5 s.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.wire.replica_pb2 import Report
 
 REPORT_EXPIRY_S = 3.5
@@ -33,17 +32,12 @@ GRACE_S = 10.0
 It is longer than all nodes need to notice that one of them has crashed or frozen, and to report that.
 """
 
-OLD_PEER_WAIT_S = 60.0
-"""Releases that send no reports cannot say which nodes are running. If all linked peers run such a release, a starting
-node waits this long for a node to which it has a connection in only one direction."""
-
 
 class Connections(Protocol):
     """The state of this node's connections. See `connections.Peers`."""
 
     def is_reachable(self, node: str) -> bool: ...
     def hears(self, node: str) -> bool: ...
-    def sends_reports(self, node: str) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +68,6 @@ class Links:
         self._incarnation = incarnation
         self._connections = connections
         self._clock = clock
-        self._started_at = clock.now()
         self._received: dict[str, _Received] = {}
         self._has_joined = False
         """Whether the links of this process have ever been free of problems."""
@@ -102,13 +95,11 @@ class Links:
         report = Report(incarnation=self._incarnation, has_joined=self._has_joined)
         for node in self._others:
             theirs = self._latest_report(node)
-            is_linked = self._is_linked(node)
             if theirs is not None:
+                is_linked = self._is_linked(node)
                 report.peers.add(
                     node=node, incarnation=theirs.incarnation, is_linked=is_linked, has_joined=theirs.has_joined
                 )
-            elif is_linked:
-                report.peers.add(node=node, is_linked=True)
         return report
 
     def problems(self) -> list[str]:
@@ -164,9 +155,6 @@ class Links:
     def _counts_as_running(self, node: str, linked: Iterable[str]) -> bool:
         """Return whether a node that this node cannot reach is running, according to the nodes that it can reach."""
         reports = [report for report in map(self._latest_report, linked) if report is not None]
-        if not reports:
-            is_starting = not self._has_joined and self._clock.now() < self._started_at + OLD_PEER_WAIT_S
-            return is_starting and (self._connections.is_reachable(node) or self._connections.hears(node))
 
         # Once this node has joined, it disregards nodes that are still starting, so that a restart does not affect it.
         sightings = (peer for report in reports for peer in report.peers if peer.node == node and peer.is_linked)
@@ -183,8 +171,6 @@ class Links:
         connections = self._connections
         if not (connections.is_reachable(node) and connections.hears(node)):
             return False
-        if not connections.sends_reports(node):
-            return True
 
         # The peer's report shows whether the messages of this process arrive there.
         report = self._latest_report(node)

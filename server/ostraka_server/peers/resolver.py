@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import within
 from ostraka_server.logging_setup import LogLimiter, fields
 
 SLOW_LOOKUP_S = 1.0

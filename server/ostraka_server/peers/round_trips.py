@@ -7,9 +7,6 @@ Rule 1: the round trip is the smallest sample of the last `WINDOW_S`, because qu
 Rule 2: only a stamp that this process has sent yields a sample.
 Rule 3: the result is an estimate, on which safety must never depend. If the rates of two clocks differ by 100 ppm, it
 is wrong by up to 0.1 ms.
-
-Releases 0.4 and 0.5 send no stamps. The two clock leads of `clock_offsets.py` add up to a round trip in whole
-milliseconds, in which the offset of the wall clocks cancels out. Earlier releases cannot be measured.
 """
 
 from __future__ import annotations
@@ -17,7 +14,7 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from ostraka.clock import Clock, WallClock
+from ostraka._util.clock import Clock
 from ostraka_server.flow.estimates import WindowedExtreme
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.wire.replica_pb2 import Report
@@ -41,10 +38,9 @@ class _Stamp(NamedTuple):
 class RoundTrips:
     """The round trips between this node and its peers, in seconds."""
 
-    def __init__(self, node: str, clock: Clock, wall: WallClock) -> None:
+    def __init__(self, node: str, clock: Clock) -> None:
         self._node = node
         self._clock = clock
-        self._wall = wall
         self._sent: deque[int] = deque(maxlen=STAMPS_MAX)
         self._received: dict[str, _Stamp] = {}
         self._minima: dict[str, WindowedExtreme] = {}
@@ -67,11 +63,8 @@ class RoundTrips:
     def receive(self, peer: NodeRecord, report: Report) -> None:
         """Take a sample from a peer's report, if it has one for this node."""
         now = self._clock.now()
-        if report.HasField("stamp_us"):
-            self._received[peer.name] = _Stamp(now, report.stamp_us)
-            seconds = self._from_echo(report, now)
-        else:
-            seconds = self._from_clock_leads(report)
+        self._received[peer.name] = _Stamp(now, report.stamp_us)
+        seconds = self._from_echo(report, now)
         if seconds is None or not SAMPLE_S_MIN <= seconds <= SAMPLE_S_MAX:
             return
 
@@ -81,12 +74,6 @@ class RoundTrips:
         for echo in report.echoes:
             if echo.node == self._node and echo.stamp_us in self._sent:
                 return (_microseconds(now) - echo.stamp_us - echo.held_us) / 1e6
-        return None
-
-    def _from_clock_leads(self, report: Report) -> float | None:
-        for lead in report.clock_leads:
-            if lead.node == self._node:
-                return (self._wall.unix_ms() - report.sent_unix_ms - lead.lead_ms) / 1000
         return None
 
     def _expire(self, oldest: float) -> None:

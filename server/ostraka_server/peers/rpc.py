@@ -24,11 +24,11 @@ from typing import Any, NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
-from ostraka._shared.priorities import Priority
-from ostraka.clock import Clock
+from ostraka._protocol.priorities import Priority
+from ostraka._transport import TransportError
+from ostraka._transport.connection import NODE_TIMEOUT_SHARE, TIMEOUT_MS_MAX
+from ostraka._util.clock import Clock
 from ostraka.errors import Status, to_wire
-from ostraka.transport import TransportError
-from ostraka.transport.connection import NODE_TIMEOUT_SHARE, TIMEOUT_MS_MAX
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call

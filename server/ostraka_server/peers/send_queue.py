@@ -5,7 +5,7 @@ no lane, and are written immediately.
 
 Rule 1. Bulk data is written only while the connection's window has room.
 Rule 2. Each lane keeps its order, and the lanes share the bandwidth equally.
-Rule 3. A frame that exceeds its lane's share is written in fragments, if the peer's release can reassemble them.
+Rule 3. A frame that exceeds its lane's share is written in fragments.
 Rule 4. Above `QUEUED_BYTES_MAX`, the longest lane of replica messages is dropped. Consensus repairs that.
 """
 
@@ -15,9 +15,8 @@ from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from math import inf
-from typing import Protocol
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.flow.fair_queue import FairQueue
 from ostraka_server.peers.frames import (
     FRAME_BYTES_MAX,
@@ -28,6 +27,7 @@ from ostraka_server.peers.frames import (
     seal,
     sequence_field,
 )
+from ostraka_server.peers.send_window import SendWindow
 from ostraka_server.wire.replica_pb2 import Fragment, Frame
 
 SHARE_BYTES_MIN = 8 << 10
@@ -41,30 +41,6 @@ REQUESTS = 0
 UNFINISHED_LANES_MAX = 4096
 UNFINISHED_BYTES_MAX = QUEUED_BYTES_MAX + 2 * FRAME_BYTES_MAX
 """The limits for the frames of which a receiver has only some fragments. No correct sender reaches them."""
-
-
-class LinkWindow(Protocol):
-    """Decides how much bulk data may be on its way to the peer: a `SendWindow`, or a `KernelWindow` before 0.7."""
-
-    @property
-    def turn_bytes(self) -> int:
-        """The bytes that all lanes together should write before they ask `has_room` again."""
-
-    @property
-    def backlog_bytes(self) -> int:
-        """The bytes that were written, and are queued somewhere on their way."""
-
-    def fits(self, size: int) -> bool:
-        """Return whether this many bytes can be written in one piece."""
-
-    def has_room(self) -> bool:
-        """Return whether a lane may take its turn."""
-
-    def write(self, frame: bytes) -> bool:
-        """Write a frame, and count it. Return False if the connection has ended."""
-
-    def wait(self, on_room: Callable[[], None]) -> None:
-        """Call `on_room` once, when a window that has no room may have some again."""
 
 
 @dataclass(slots=True)
@@ -81,7 +57,7 @@ class SendQueue:
 
     def __init__(
         self,
-        window: LinkWindow,
+        window: SendWindow,
         clock: Clock,
         sequence: Callable[[], int] = lambda: 0,
         on_requests_sent: Callable[[], None] = lambda: None,
@@ -92,8 +68,6 @@ class SendQueue:
         whenever the lane `REQUESTS` has become empty.
         """
         self.window = window
-        self.may_fragment = False
-        """Whether the peer's release can reassemble fragments."""
         self.queued_bytes = 0
         self._clock = clock
         self._sequence = sequence
@@ -196,7 +170,7 @@ class SendQueue:
         """Take the lane's first frame, or its next fragment of at most `room` bytes, and return it with a header."""
         body = queue.bodies[0]
         sequence = sequence_field(self._sequence())
-        if not queue.offset and (len(body) <= room or not self.may_fragment):
+        if not queue.offset and len(body) <= room:
             self._release(queue, queue.bodies.popleft())
             return seal(body, sequence)
 

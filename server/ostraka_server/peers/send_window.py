@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.flow.estimates import WindowedExtreme
 from ostraka_server.peers.frames import encode
 from ostraka_server.wire.replica_pb2 import Frame
@@ -71,10 +71,9 @@ class _Mark(NamedTuple):
 
 
 class SendWindow:
-    """The window for one direction of a connection. See `send_queue.LinkWindow`."""
+    """The window for one direction of a connection. It decides how much bulk data may be on its way."""
 
     def __init__(self, write: Callable[[bytes], bool], clock: Clock) -> None:
-        """Create the window, and measure the round trip while the connection is still idle."""
         self.peer_position = 0
         """The latest mark of the opposite direction."""
         self._write = write
@@ -90,30 +89,40 @@ class SendWindow:
         self._measured_bytes = WindowedExtreme(max)
         """The sizes of the window that the recent acknowledgements justify."""
         self._on_room: Callable[[], None] | None = None
-        self._probe(clock.now())
+        self._probed_at = clock.now()
+
+    def probe(self) -> None:
+        """Measure the round trip. Call this after the exchange of Hellos, while the connection is still idle."""
+        self._probe(self._clock.now())
 
     @property
     def turn_bytes(self) -> int:
+        """The bytes that all lanes together should write before they ask `has_room` again."""
         return self._size() // MARKS_PER_WINDOW
 
     @property
     def backlog_bytes(self) -> int:
+        """The bytes that were written, and are queued somewhere on their way."""
         # Data that was sent less than a round trip ago may just be traveling, so only older marks show a backlog.
         due_before = self._clock.now() - (self._round_trip_s.value or 0.0)
         overdue = [mark for mark in self._marks if mark.sent_at < due_before]
         return overdue[-1].position - overdue[0].frame_start if overdue else 0
 
     def fits(self, size: int) -> bool:
+        """Return whether this many bytes can be written in one piece."""
         return (size <= WINDOW_BYTES_MIN and not self._marks) or size <= self._size() - self._in_flight_bytes()
 
     def has_room(self) -> bool:
+        """Return whether a lane may take its turn."""
         is_draining = bool(self._marks) and self._clock.now() >= self._probed_at + PROBE_INTERVAL_S
         return self._in_flight_bytes() < self._size() and not is_draining
 
     def wait(self, on_room: Callable[[], None]) -> None:
+        """Call `on_room` once, when a window that has no room may have some again."""
         self._on_room = on_room
 
     def write(self, frame: bytes) -> bool:
+        """Write a frame, and count it. Return False if the connection has ended."""
         end = self._position + len(frame)
         unmarked_bytes = end - self._marked_position
 

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Protocol, TypeVar
 
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import within
 from ostraka_server.config import Address
 from ostraka_server.peers.resolver import Resolver
 from ostraka_server.tls import listening

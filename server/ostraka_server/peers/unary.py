@@ -3,10 +3,9 @@
 Nothing on the client port identifies a node, so these RPCs travel over the replica connections. The receiver executes
 them with the same handlers as a client's RPCs. The route is chosen in this order:
 
-1. A node of a release below feature level 10 is called on its client port.
-2. If this node is not linked to the receiver but another node is, that node relays the RPC (`links.py`).
-3. Otherwise the direct replica connection is used.
-4. Without one, the client port is tried. It rejects the RPC if access control is on.
+1. If this node is not linked to the receiver but another node is, that node relays the RPC (`links.py`).
+2. Otherwise the direct replica connection is used.
+3. Without one, the client port is tried. It rejects the RPC if access control is on.
 
 The receiver checks no permissions, because the sender has checked its client.
 
@@ -18,15 +17,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from ostraka.clock import Clock, time_limit
+from ostraka._transport import Stream, Transport, TransportError
+from ostraka._transport.statuses import original_status
+from ostraka._util.clock import Clock, time_limit
 from ostraka.errors import Status, to_wire
-from ostraka.transport import Stream, Transport, TransportError
-from ostraka.transport.statuses import original_status
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.gateway.shard_client import Relays
-from ostraka_server.peers.admission.member_levels import MemberLevels
 from ostraka_server.peers.connections import Peers
-from ostraka_server.peers.legacy import RPC_LEVEL
 from ostraka_server.wire.replica_pb2 import Unary
 
 Execute = Callable[[str, bytes, float], Awaitable[bytes]]
@@ -58,7 +55,6 @@ class PeerTransport:
         client_ports: Transport,
         *,
         addresses: Mapping[str, str],
-        levels: MemberLevels,
         relays: Relays,
         clock: Clock,
     ) -> None:
@@ -67,7 +63,6 @@ class PeerTransport:
         self._execute = execute
         self._client_ports = client_ports
         self._addresses = addresses
-        self._levels = levels
         self._relays = relays
         self._clock = clock
 
@@ -108,20 +103,14 @@ class PeerTransport:
 
     def _next_hop(self, node: str) -> str | None:
         """Return the node to which an RPC for `node` is sent, or None if the client port must be used."""
-        known = self._levels.known.get(node)
-        if known is not None and known.level < RPC_LEVEL:
-            return None
-
         # There are relays only while the direct link is broken.
         candidates = (*self._relays(node), node)
         return next(filter(self._is_direct, candidates), None)
 
     def _is_direct(self, node: str) -> bool:
-        """Return whether `node` is this node, or is connected and runs a release that accepts these RPCs."""
+        """Return whether `node` is this node, or is connected in both directions."""
         peers = self._peers
-        known = self._levels.known.get(node)
-        is_connected = peers.is_reachable(node) and peers.hears(node)
-        return node == peers.handler.node or (is_connected and known is not None and known.level >= RPC_LEVEL)
+        return node == peers.handler.node or (peers.is_reachable(node) and peers.hears(node))
 
     async def _send(self, hop: str, unary: Unary, timeout_s: float) -> bytes:
         try:

@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from ostraka._health.reports import groups_named
+from ostraka._protocol.health.reports import groups_named
 from ostraka_server.config.parsers import is_name
 from ostraka_server.config.sections import REPLICATION_FACTORS, WEEK_MS
 from ostraka_server.membership.directory import DIRECTORY_BYTES_MAX, Directory, NodeId, NodeRecord, RequestedMove, State
@@ -79,20 +79,13 @@ class Change:
 class Changes:
     """Decides requests against one view of the cluster. Every method raises Rejection or returns a `Change`."""
 
-    def __init__(
-        self,
-        view: View,
-        applicants: Mapping[str, Applicant],
-        founder_names: Collection[str],
-        nodes_with_join_setting: Collection[NodeId],
-    ) -> None:
+    def __init__(self, view: View, applicants: Mapping[str, Applicant], founder_names: Collection[str]) -> None:
         self._view = view
         self._directory = view.directory
         self._applicants = {
             name: applicant for name, applicant in applicants.items() if applicant.record.id not in view.nodes
         }
         self._founder_names = founder_names
-        self._nodes_with_join_setting = nodes_with_join_setting
 
     def add(self, name: str) -> Change:
         """Admit the pending node `name`."""
@@ -100,7 +93,7 @@ class Changes:
         member = self._directory.named(name)
         if member is None:
             new = self._pending(name)
-            change = self._change([new], joining=[new], warnings=self._formation_warnings())
+            change = self._change([new], joining=[new])
             return dataclasses.replace(change, warnings=[*change.warnings, *_idle_node_warnings(change, new)])
 
         if name in self._applicants:
@@ -143,7 +136,7 @@ class Changes:
         leaving = [old, *(node for node in self._leaving if node.successor == old.id)]
         self._require_space_on_successor(new, leaving)
         records = [new, *(dataclasses.replace(node, state=State.LEAVING, successor=new.id) for node in leaving)]
-        change = self._change(records, joining=[new], leaving=leaving, warnings=self._formation_warnings())
+        change = self._change(records, joining=[new], leaving=leaving)
         self._require_feasible(change)
         return change
 
@@ -523,15 +516,6 @@ class Changes:
         for move in change.moves:
             if move.obstacle and not move.departing.isdisjoint(change.leaving):
                 raise _cannot_move(move.group.number, move.obstacle)
-
-    def _formation_warnings(self) -> list[str]:
-        founders = [self._directory.named(name) for name in self._founder_names]
-        if any(node is None or node.id in self._nodes_with_join_setting for node in founders):
-            return []
-        return [
-            f"no founder ({', '.join(sorted(self._founder_names))}) runs with `join`, so the founders would form a "
-            "new, empty cluster if they all lost their data: set `join` in their configuration"
-        ]
 
 
 def _group_name(group: int) -> str:

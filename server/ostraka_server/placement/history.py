@@ -94,12 +94,12 @@ class NodeHistory:
 
 
 def _shortest_silence_s(node: NodeId, of_others: Iterable[Observations]) -> float:
-    """Return for how long none of the other nodes has reached `node`. Older releases do not report their times."""
+    """Return for how long none of the other nodes has reached `node`."""
     silences_ms = []
     for observed in of_others:
         if node not in observed.unreachable:
             silences_ms.append(0)
-        elif observed.silence_ms:
+        else:
             by_node = dict(zip(observed.unreachable, observed.silence_ms, strict=False))
             silences_ms.append(by_node.get(node, 0))
     return min(silences_ms, default=0) / 1000

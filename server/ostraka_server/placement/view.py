@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from ostraka_server.levels import Level
+from ostraka_server.levels import MINIMUM
 from ostraka_server.membership.directory import Directory, NodeId, NodeRecord, RequestedMove, State
 from ostraka_server.wire.entry_pb2 import Voter
 from ostraka_server.wire.membership_pb2 import Move, Notice, Notices
@@ -185,7 +185,7 @@ class View:
     @property
     def can_store_directory(self) -> bool:
         """Whether every group is known to have the feature level that the first node directory needs."""
-        return self.is_complete and self.feature_level >= Level.MEMBERSHIP
+        return self.is_complete and self.feature_level >= MINIMUM
 
     @cached_property
     def suspension(self) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from google.protobuf.message import Message
 
-from ostraka.recipes.queue.keys import Keys
+from ostraka._protocol.queue_keys import Keys
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.activity.observer import Observer
 from ostraka_server.activity.records import Outcome, Write

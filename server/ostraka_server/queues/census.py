@@ -2,13 +2,6 @@
 
 Counters in the state machine would cost every write, so a periodic *refresh* reads the queues' keys instead. In a
 cluster without queues, a refresh is one local read on one node.
-
-The keys of a queue's jobs are in this order (`ostraka/recipes/queue/keys.py`):
-
-    keys.failed   the failed jobs
-    keys.jobs     the ready and the running jobs; the key of a running job is followed by that of its claim
-    keys.later    the delayed jobs, ordered by the time at which they become ready
-    keys.end      the end of the delayed jobs
 """
 
 from __future__ import annotations
@@ -18,10 +11,11 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from ostraka._shared.key_ranges import next_key, prefix_end
-from ostraka._shared.recipe_keys import QUEUES
-from ostraka.clock import Clock, next_turn
-from ostraka.recipes.queue.keys import CLAIM, Keys
+from ostraka._protocol.key_ranges import next_key, prefix_end
+from ostraka._protocol.queue_counts import count_jobs
+from ostraka._protocol.queue_keys import Keys
+from ostraka._protocol.recipe_keys import QUEUES
+from ostraka._util.clock import Clock, next_turn
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
@@ -41,8 +35,6 @@ EXAMINED_QUEUES_FACTOR: Final = 10
 
 An empty queue keeps the key of its counter, so empty queues could otherwise use up the scan and hide those with jobs.
 """
-PAGE_KEYS: Final = 500
-"""The search for running jobs ends at the first page of this size that has none."""
 
 
 class QueueCount(NamedTuple):
@@ -135,47 +127,12 @@ class Census:
         return names
 
     async def _count_queue(self, keys: Keys) -> QueueCount:
-        # The keys of all jobs lie in this range, whatever their state.
-        any_job = await self._read(keys.failed, keys.end, limit=1)
-        if not any_job.kvs:
-            return QueueCount()
+        tally = await count_jobs(keys, self._execute, with_times=True)
 
-        running, times_ms = await self._read_head(keys)
-        jobs_and_claims = await self._count_keys(keys.jobs)
-        delayed = await self._count_keys(keys.later)
-        failed = await self._count_keys(keys.failed)
-        if delayed:  # A job that is due stays delayed while no worker takes from the queue.
-            first_delayed = await self._read(keys.later, keys.end, limit=1)
-            times_ms += [keys.entry(row.key).time_ms for row in first_delayed.kvs]
-
+        # A job that is due stays delayed while no worker takes from the queue.
         now_ms = self._unix_ms()
-        known_times_ms = [time_ms for time_ms in times_ms if time_ms]  # A job that release 0.3 added has the time 0.
-        oldest_ms = min([now_ms, *known_times_ms])
-        age_ms = now_ms - oldest_ms
-        ready = max(0, jobs_and_claims - 2 * running)  # A running job has two keys.
-        return QueueCount(ready, running, delayed, failed, age_ms / 1000)
-
-    async def _count_keys(self, prefix: bytes) -> int:
-        response = await self._execute(RangeRequest(key=prefix, range_end=prefix_end(prefix), count_only=True))
-        return response.count
-
-    async def _read_head(self, keys: Keys) -> tuple[int, list[int]]:
-        """Return the number of running jobs, and the times of the ready jobs among and directly behind them."""
-        start = keys.jobs
-        running = 0
-        ready: dict[bytes, None] = {}
-        while True:
-            page = await self._read(start, prefix_end(keys.jobs), limit=PAGE_KEYS)
-            running_before = running
-            for row in page.kvs:
-                if row.key.endswith(CLAIM):
-                    running += 1
-                    ready.pop(row.key.removesuffix(CLAIM), None)
-                else:
-                    ready[row.key] = None
-            if running == running_before or not page.more:
-                return running, [keys.entry(key).time_ms for key in ready]
-            start = next_key(page.kvs[-1].key)
+        oldest_ms = min(now_ms, tally.ready_ms or now_ms, tally.delayed_ms or now_ms)
+        return QueueCount(tally.ready, len(tally.running), tally.delayed, tally.failed, (now_ms - oldest_ms) / 1000)
 
     async def _read(self, start: bytes, end: bytes, *, limit: int) -> RangeResponse:
         """Read the first keys of a range."""

@@ -8,15 +8,16 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from ostraka._client.base import core_of
-from ostraka._client.core import Core, Options
-from ostraka._client.keys import KeyMethods
-from ostraka._client.watches import WatchMethods
-from ostraka.clock import Clock
+from ostraka._aio.methods.keys import KeyMethods
+from ostraka._aio.methods.watches import WatchMethods
+from ostraka._aio.queue.combiner import Combiner
+from ostraka._core.routing.seen_time import SeenTime
+from ostraka._core.state.base import core_of
+from ostraka._core.state.core import Core, Options
+from ostraka._transport import TransportError
+from ostraka._transport.frames_pb2 import ExchangeRequest, ExchangeResponse
+from ostraka._util.clock import Clock
 from ostraka.errors import Status, to_wire
-from ostraka.recipes.queue.combiner import Combiner
-from ostraka.transport import TransportError
-from ostraka.transport.frames_pb2 import ExchangeRequest, ExchangeResponse
 from ostraka.v1.exchange_pb2 import Actor, Reply
 from ostraka_server.calls.call import Call, Caller
 from ostraka_server.calls.stamping import stamp
@@ -49,6 +50,8 @@ class LocalClients:
         self._clock = clock
         self._random = random
         self._clients: dict[bytes, LocalClient] = {}
+        self.seen = SeenTime()
+        """The highest logical time that these clients, or the callers for whom they work, have seen."""
 
     def of(self, actor: Actor | None) -> LocalClient:
         """Return the client whose leases belong to this user. With None, they have no owner."""
@@ -58,7 +61,9 @@ class LocalClients:
             transport = _Loopback(self._gateway, self._execute, _User(actor))
             timeout_s = self._gateway.default_timeout_ms / 1000
             options = Options([self._node], transport, timeout_s, clock=self._clock, rng=self._random)
-            client = LocalClient(Core(options))
+            core = Core(options)
+            core.caller.router.seen = self.seen
+            client = LocalClient(core)
             self._clients[name] = client
         client.used_at = self._clock.now()
         return client

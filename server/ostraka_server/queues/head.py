@@ -1,40 +1,81 @@
-"""Reads the head of a queue on the node that dispatches it, at a cost that does not depend on the running jobs."""
+"""Reads the head of a queue on the node that dispatches it, at a cost that does not depend on the running jobs.
+
+A store skips recently deleted keys one by one, so a read from the start of a busy queue would be slow.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
-from ostraka._client.base import core_of
-from ostraka._codec import position_of
+from ostraka._core.calls.scan import Scan
+from ostraka._core.state.base import core_of
+from ostraka._protocol.codec import position_of
+from ostraka._protocol.position import Position
+from ostraka._protocol.queue_keys import CLAIM, ID_DIGITS, NEW_JOB_VERSION, Keys
+from ostraka._protocol.values import KeyValue
 from ostraka.errors import Compacted, FutureRevision, InvalidRequest
-from ostraka.position import Position
-from ostraka.recipes.queue.head import Demand, Found, Head, Offer
-from ostraka.recipes.queue.keys import CLAIM, NEW_JOB_VERSION, Keys
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, Event
-from ostraka.values import KeyValue
 from ostraka_server.queues.clients import LocalClient
 
+SPARE_KEYS: Final = 16
+"""The keys that a page has in addition to the expected ones, for the claims that other workers have added."""
 
-class CursorHead(Head):
+
+class Demand(NamedTuple):
+    """Describes the jobs that the waiting takers need."""
+
+    wanted: int
+    """The maximum number of jobs."""
+    skips: Callable[[KeyValue], bool] | None
+    """Selects unclaimed jobs that are not to be offered."""
+    on_unconfirmed_miss: Callable[[], None]
+    """Called when a read that may be stale has found no job."""
+    must_confirm: bool
+    """Whether a linearizable read must follow such a read."""
+
+
+class Offer(NamedTuple):
+    """The result of `Head.available`."""
+
+    jobs: list[KeyValue]
+    """The oldest unclaimed jobs."""
+    has_delayed: bool | None
+    """Whether the queue has delayed jobs, or None if the reads have not shown that."""
+    empty_at: Position | None = None
+    """The position of the read if it has found no job, and otherwise None."""
+
+
+class Found(NamedTuple):
+    """The result of one read of the head."""
+
+    jobs: list[KeyValue]
+    """The first unclaimed jobs that are to be offered."""
+    rows: list[KeyValue]
+    """All ready and running jobs that the read has passed, and their claims."""
+    has_delayed: bool | None
+    """Whether the queue has delayed jobs, or None if the read has not passed the last ready job."""
+
+
+class Head:
     """Begins each read at the *cursor*: a key below which no job was available at the position of the previous read.
 
     The changes since that position show whether a job has become available below the cursor, which then moves back. The
-    result is that of a read from the start. This takes three requests, which is cheap only on a node.
+    result is that of a read from the start. Job ids are represented by their keys, which have the same order.
     """
 
     def __init__(self, client: LocalClient, keys: Keys) -> None:
-        super().__init__(client, keys)
-        self._client: LocalClient = client
+        self._client = client
+        self._keys = keys
+        self._running_jobs = 0
+        """The number of running jobs that the latest read passed. It sizes the next read."""
         self._cursor = keys.jobs
         self._position: Position | None = None
         self._last_seen_job = b""
         """The key of a job that the previous read has seen. All jobs with lower ids had been added by then."""
-
-    def include(self, job_id: int) -> None:
-        """Do nothing, because the changes show the job."""
 
     async def available(self, demand: Demand) -> Offer:
         """Return the first available jobs in order, or else a position at which there is none."""
@@ -72,10 +113,47 @@ class CursorHead(Head):
         size = self._page_size(demand.wanted)
         revision = position.revision_of_range(start, end) or position  # A number is cheaper to read at.
         scan = self._client.range(start, end, page_size=size, keys_only=True, revision=revision, serializable=True)
-        found = await self._read(scan, end, demand)
+        found = await self._read(scan, demand)
         self._cursor = self._cursor_after(found.rows) or start
         self._position = position
         return found
+
+    def _page_size(self, wanted: int) -> int:
+        # A running job has two keys: its own and its claim.
+        return 2 * self._running_jobs + wanted + SPARE_KEYS
+
+    def _id_of(self, key: bytes) -> bytes:
+        """Return the part of a job's or a claim's key that no move changes."""
+        return key[: len(self._keys.jobs) + ID_DIGITS]
+
+    async def _read(self, scan: Scan, demand: Demand) -> Found:
+        """Find the first unclaimed jobs with a scan that extends to the end of the queue's keys."""
+        jobs = list[KeyValue]()
+        rows = list[KeyValue]()
+        later = self._keys.later
+        running = 0
+        has_delayed = False
+
+        # One job more than wanted is read, because the claim of a page's last job may begin the next page.
+        while len(jobs) <= demand.wanted and not scan.ended and not has_delayed:
+            for row in await scan.page():
+                if row.key >= later:
+                    has_delayed = True
+                    break
+
+                rows.append(row)
+                if row.key.endswith(CLAIM):
+                    # A claim directly follows its job, which therefore turns out to be running.
+                    if jobs and jobs[-1].key + CLAIM == row.key:
+                        jobs.pop()
+                        running += 1
+                elif demand.skips is None or not demand.skips(row):
+                    jobs.append(row)
+
+        # Delayed jobs sort after all ready ones, so a scan that has reached them has seen every ready job.
+        reached_end = scan.ended or has_delayed
+        self._running_jobs = running
+        return Found(jobs[: demand.wanted], rows, has_delayed if reached_end else None)
 
     async def _local_position(self) -> Position | None:
         """Return the position of this node's replica without asking other nodes, or None if the queue spans shards."""

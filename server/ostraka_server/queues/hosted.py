@@ -7,17 +7,16 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from ostraka._client.base import core_of
-from ostraka._shared.background import ignore_outcome, shielded
-from ostraka.clock import Interrupt, interruptible
+from ostraka._aio.queue.claims import Claim, Claimant, claim_again
+from ostraka._aio.queue.line import Taker
+from ostraka._aio.queue.moves import UNUSED, all_of
+from ostraka._core.state.base import core_of
+from ostraka._protocol.queue_keys import CLAIM, Keys, take_id_of
+from ostraka._util.background import ignore_outcome, shielded
+from ostraka._util.clock import Interrupt, interruptible
 from ostraka.errors import OstrakaError, Retryable
-from ostraka.recipes.queue.claims import Claim, Claimant, claim_again
-from ostraka.recipes.queue.keys import CLAIM, Keys, take_id_of
-from ostraka.recipes.queue.line import Taker
-from ostraka.recipes.queue.matcher import Matcher
-from ostraka.recipes.queue.moves import UNUSED, Mover, Policy, all_of
 from ostraka_server.queues.clients import LocalClient
-from ostraka_server.queues.head import CursorHead
+from ostraka_server.queues.matcher import Matcher
 
 REMEMBERED_JOBS_MAX: Final = 50_000
 """The number of jobs, in all queues, for which a node remembers the take. A retry of an older take gets a new job."""
@@ -62,7 +61,7 @@ class HostedQueue:
         self._client = client
         self._keys = keys
         self._recent = recent
-        self._matcher = Matcher(Mover(client, keys, Policy()), CursorHead(client, keys))
+        self._matcher = Matcher(client, keys)
         self._attempts: dict[int, Interrupt] = {}
         """The attempt that is running, for each take id."""
         self._search: asyncio.Task[None] | None = None

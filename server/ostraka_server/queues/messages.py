@@ -6,21 +6,24 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, Literal
 
-from ostraka._codec import delay_of, ttl_of
-from ostraka._leases.lease import DEFAULT_TTL_S
-from ostraka._shared.unix_time import datetime_of
+from ostraka._aio.queue import messages as queue_messages
+from ostraka._aio.queue.claims import Claim, Claimant
+from ostraka._aio.queue.line import JOBS_PER_ROUND_MAX
+from ostraka._aio.queue.messages import policy_of, receipt_of
+from ostraka._aio.queue.moves import Ending, Mover, describe
+from ostraka._core.leases.lease import DEFAULT_TTL_S
+from ostraka._protocol.codec import delay_of, ttl_of
+from ostraka._protocol.queue_keys import CLAIM, Keys
+from ostraka._util.unix_time import datetime_of
 from ostraka.errors import ClientClosed, Compacted, OstrakaError, Overloaded, Permanent, Retryable, TooLarge
-from ostraka.recipes.queue import messages as queue_messages
-from ostraka.recipes.queue.claims import Claim, Claimant
-from ostraka.recipes.queue.keys import CLAIM, Keys
-from ostraka.recipes.queue.line import JOBS_PER_ROUND_MAX
-from ostraka.recipes.queue.messages import policy_of, receipt_of
-from ostraka.recipes.queue.moves import Ending, Mover, describe
 from ostraka.txn import Enqueue
 from ostraka.v1 import queue_pb2 as pb
+from ostraka.v1.kv_pb2 import TxnRequest
+from ostraka.v1.lock_pb2 import FencedRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.commands.validation import check_fenced
 from ostraka_server.queues.clients import LocalClient
 
 NAME_BYTES_MAX: Final = 8192
@@ -76,6 +79,15 @@ def keys_of(name: bytes) -> Keys:
         raise RequestFailed(errors.too_large(f"the name of a queue has {len(name)} bytes: use a shorter name"))
     with validating():
         return Keys(name)
+
+
+def fences_of(request: pb.PutFencedJobRequest) -> FencedRequest:
+    """Return the fences of a request, as a fenced write that has no operations. Raises RequestFailed."""
+    fences = FencedRequest(fences=request.fences, txn=TxnRequest())
+    rejected = check_fenced(fences)
+    if rejected is not None:
+        raise RequestFailed(errors.invalid(rejected.message))
+    return fences
 
 
 def job_of(request: pb.PutJobRequest) -> Enqueue:

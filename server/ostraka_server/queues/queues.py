@@ -10,26 +10,26 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from ostraka._leases.lease import DEFAULT_TTL_S
-from ostraka._shared.background import shielded
-from ostraka.clock import Clock, Interrupt, interruptible
-from ostraka.recipes.queue import single_puts
-from ostraka.recipes.queue.claims import Claim, Claimant
-from ostraka.recipes.queue.keys import Keys
-from ostraka.recipes.queue.line import LAST_ATTEMPT_S, Taker
-from ostraka.recipes.queue.messages import claim_of, policy_of
-from ostraka.recipes.queue.moves import Ending, Mover
-from ostraka.transport import Method, Response, TransportError
+from ostraka._aio.queue import single_puts
+from ostraka._aio.queue.claims import Claim, Claimant
+from ostraka._aio.queue.line import LAST_ATTEMPT_S, Taker
+from ostraka._aio.queue.messages import claim_of, policy_of
+from ostraka._aio.queue.moves import Ending, Mover
+from ostraka._core.leases.lease import DEFAULT_TTL_S
+from ostraka._protocol.queue_keys import Keys
+from ostraka._transport import Method, Response, TransportError
+from ostraka._util.background import shielded
+from ostraka._util.clock import Clock, Interrupt, interruptible
 from ostraka.txn import Enqueue
 from ostraka.v1 import queue_pb2 as pb
 from ostraka.v1.common_pb2 import Reason, ResponseHeader
 from ostraka.v1.exchange_pb2 import Actor, Command, Reply
+from ostraka.v1.lock_pb2 import FencedRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import RoutingTable
-from ostraka_server.levels import Level
 from ostraka_server.peers.unary import PeerTransport
 from ostraka_server.queues.clients import LocalClient, LocalClients
 from ostraka_server.queues.hosted import HostedQueue, RecentTakes
@@ -74,8 +74,6 @@ class Queues:
         self._addresses = addresses
         self._clock = clock
         self._table = RoutingTable()
-        self._level_of: Callable[[int], int] = lambda group: 0
-        self._level_rejection: errors.LevelRejection = errors.needs_upgrade
         self._cluster = 0
         self._leaders: tuple[tuple[int, str | None], ...] = ()
         """Each shard's group and leader at the last check, to skip the routing updates that change no leader."""
@@ -87,11 +85,9 @@ class Queues:
         self._rejection: Reply | None = None
         """The error for all requests, once this node is shutting down."""
 
-    def open(self, local: LocalReplicas, cluster: int, level_rejection: errors.LevelRejection) -> None:
+    def open(self, local: LocalReplicas, cluster: int) -> None:
         """Start to follow the leaders of the shards. Call this when the gateway opens."""
         self._table = local.table
-        self._level_of = local.feature_level
-        self._level_rejection = level_rejection
         self._cluster = cluster
         local.table.subscribe(self._on_descriptor)
 
@@ -117,29 +113,30 @@ class Queues:
             interrupt.fire()
         await self._clients.close_idle(0.0)
 
-    def check_available(self, keys: Keys) -> None:
-        """Raise the error for a request if this node does not serve, or the queue's shard has not been upgraded."""
+    def check_available(self) -> None:
+        """Raise the error for a request if this node does not serve."""
         rejection = self._rejection or self._gateway.rejection
         if rejection is not None:
             raise RequestFailed(rejection)
-        group = self._table.layout.shard_of(keys.jobs).group
-        level = self._level_of(group)
-        if not level:  # This node does not know the shard's feature level yet.
-            raise RequestFailed(errors.no_leader(group))
-        if level < Level.RELEASE_0_5:
-            raise RequestFailed(self._level_rejection("the Queue service", Level.RELEASE_0_5))
 
     def header(self, keys: Keys) -> ResponseHeader:
         """Return a header that names the shard of a queue, and the node that dispatches it."""
         shard = self._table.layout.shard_of(keys.jobs)
-        return ResponseHeader(cluster=self._cluster, shard=shard.shard, node=self._leader_of(keys) or self._node)
+        node = self._leader_of(keys) or self._node
+        return ResponseHeader(cluster=self._cluster, shard=shard.shard, node=node, time=self._clients.seen.highest)
 
-    async def put(self, job: Enqueue) -> pb.PutJobResponse:
-        """Add a job."""
+    async def order_after(self, seen_time: int) -> None:
+        """Make all further writes to queues, and the times in `header`, follow a logical time in every snapshot."""
+        seen = self._clients.seen
+        if seen_time and seen_time > seen.highest:
+            confirmed = await self._gateway.confirm_time(seen_time)
+            seen.highest = max(seen.highest, confirmed)
+
+    async def put(self, job: Enqueue, fences: FencedRequest | None = None) -> pb.PutJobResponse:
+        """Add a job, if the locks of `fences` are held."""
+        fence = None if fences is None else [(each.name, each.token) for each in fences.fences]
         with executing():
-            job_id, is_new = await single_puts.add(
-                self._clients.of(None), Keys(job.queue), job, fence=None, timeout=None
-            )
+            job_id, is_new = await single_puts.add(self._clients.of(None), Keys(job.queue), job, fence, timeout=None)
         return pb.PutJobResponse(id=job_id, is_new=is_new)
 
     async def take(
@@ -158,12 +155,18 @@ class Queues:
         if timeout_s is not None:  # The wait leaves time for a last attempt before the caller's deadline.
             wait_s = min(wait_s, max(timeout_s - LAST_ATTEMPT_S, timeout_s / 2))
         request.wait_ms = int(1000 * wait_s)
+        await self.order_after(request.seen_time)
 
         async with self._routing(keys) as leader:
             if leader == self._node:
-                return await self._take_here(request, keys, actor, on_claim)
-            on_claim()
-            return await self._forward(_TAKE, leader, ForwardedTake(take=request, actor=actor))
+                response = await self._take_here(request, keys, actor, on_claim)
+            else:
+                on_claim()
+                response = await self._forward(_TAKE, leader, ForwardedTake(take=request, actor=actor))
+
+        seen = self._clients.seen
+        response.header.time = seen.highest = max(seen.highest, response.header.time)
+        return response
 
     async def withdraw(self, request: pb.TakeJobsRequest, keys: Keys, actor: Actor | None) -> pb.ReleaseJobResponse:
         """Withdraw a valid take at the node that dispatches its queue."""
@@ -206,7 +209,7 @@ class Queues:
             request = forwarded.take
             actor = forwarded.actor if forwarded.HasField("actor") else None
             keys = check_take(request)
-            self.check_available(keys)
+            self.check_available()
             if self._leader_of(keys) != self._node:  # A take is forwarded only once.
                 raise RequestFailed(self._moved_error(keys))
             if forwarded.withdraw:

@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from ostraka._shared.phrases import exact_size
-from ostraka._shared.recipe_keys import QUEUES
+from ostraka._protocol.recipe_keys import QUEUES
+from ostraka._util.phrases import exact_size
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import Operation
 from ostraka_server.access.text import show
@@ -28,7 +28,7 @@ LOCK_KEYS_FACTOR = 2
 """The keys with which clients join a lock are accepted until the usage is this multiple of the quota."""
 
 _matches_job_key = re.compile(QUEUES + rb"[^/]+/(jobs|later|failed)/.*(?<!/claim)", re.DOTALL).fullmatch
-"""Matches the key of a job in the SDK's queue (`ostraka/recipes/queue/DESIGN.md`)."""
+"""Matches the key of a job in the SDK's queue (`ostraka/_aio/queue/DESIGN.md`)."""
 
 
 class Exceeded(NamedTuple):

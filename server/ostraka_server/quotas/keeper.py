@@ -10,16 +10,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from random import Random
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1 import quota_pb2 as pb
-from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.admin import TIMEOUT_FRACTION
-from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.gateway.executor import LocalExecutor
 from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
-from ostraka_server.levels import Level
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.roster import Roster
 from ostraka_server.quotas import stored
@@ -69,7 +66,6 @@ class QuotaKeeper:
         self,
         local: LocalReplicas,
         executor: LocalExecutor,
-        upgrade: Upgrade,
         roster: Roster,
         clock: Clock,
         random: Random,
@@ -78,7 +74,6 @@ class QuotaKeeper:
         """The quotas that have been reached, in the order of their prefixes."""
         self._local = local
         self._executor = executor
-        self._upgrade = upgrade
         self._roster = roster
         self._clock = clock
         self._random = random
@@ -95,12 +90,6 @@ class QuotaKeeper:
         self._changing = asyncio.Lock()  # Concurrent changes would conflict, and each retry writes the whole list.
 
     # RPCs
-
-    def route(self) -> int:
-        """Return the group whose leader serves the RPCs. Raises RequestFailed if that leader may not know them."""
-        if self._system.has_state and self._system.machine.level < Level.QUOTAS:
-            raise RequestFailed(self._upgrade.rejection("a storage quota", Level.QUOTAS))
-        return SYSTEM_GROUP
 
     async def set(self, request: pb.SetQuotaRequest, timeout_s: float) -> pb.SetQuotaResponse:
         """Create or change a quota. Raises RequestFailed."""
@@ -154,10 +143,10 @@ class QuotaKeeper:
         while True:
             await self._has_work.wait()
             self._has_work.clear()
-            for group in filter(_may_propose_meters, self._shards()):
+            for group in self._led_shards():
                 self._propose_meters(group)
 
-            measuring = [group for group in self._shards() if _may_propose_meters(group) and _is_measuring(group)]
+            measuring = [group for group in self._led_shards() if _is_measuring(group)]
             if measuring:
                 await self._measure_for_one_interval(measuring)
             else:
@@ -191,9 +180,8 @@ class QuotaKeeper:
         row = self._store.get(stored.QUOTAS_KEY)
         if row is None or row.mod_revision == self._version.revision:
             return
-        if self._system.machine.level >= Level.QUOTAS:
-            self._limits = stored.decode(row.value)
-            self._version = _Version(self._version.recoveries, row.mod_revision)
+        self._limits = stored.decode(row.value)
+        self._version = _Version(self._version.recoveries, row.mod_revision)
 
     def _collect_usage(self) -> None:
         """Wake `run` and add the meters of the local replicas to the ledger, if there are meters to maintain."""
@@ -220,6 +208,9 @@ class QuotaKeeper:
                 exceeded.append(Exceeded(prefix, limit.limit_bytes, used_bytes))
         return exceeded
 
+    def _led_shards(self) -> list[Group]:
+        return [group for group in self._shards() if group.replica.serving]
+
     def _propose_meters(self, group: Group) -> None:
         """Propose the meters that a shard should have, unless it has them or newer ones."""
         usage = group.machine.usage
@@ -245,10 +236,6 @@ class QuotaKeeper:
             for prefix, quota_id in sorted(wanted):
                 meters.meters.add(prefix=prefix, id=quota_id)
             group.proposer.meter(Metering(meters=meters))
-
-
-def _may_propose_meters(group: Group) -> bool:
-    return group.replica.serving and group.machine.level >= Level.QUOTAS
 
 
 def _is_measuring(group: Group) -> bool:

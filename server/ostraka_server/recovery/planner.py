@@ -6,13 +6,12 @@ import asyncio
 import logging
 from collections.abc import Collection, Mapping
 
-from ostraka.clock import Clock
-from ostraka.transport import TransportError
+from ostraka._transport import TransportError
+from ostraka._util.clock import Clock
 from ostraka.v1.recovery_pb2 import GroupRecovery, InspectResponse, RecoverRequest, RecoveryPlan
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import DIRECTORY_BYTES_MAX, Directory, NodeRecord
 from ostraka_server.membership.roster import Roster
@@ -125,7 +124,10 @@ def _check_names(directory: Directory, lost: Collection[str], own: NodeRecord) -
             errors.invalid("no lost node was named: pass the name of every node that will never return")
         )
     if not directory.version:
-        raise RequestFailed(errors.needs_upgrade("recovering from the loss of a quorum", Level.MEMBERSHIP))
+        raise _rejected(
+            "a recovery needs the node directory, which this cluster has not stored yet: start a majority of the "
+            "nodes, or restore a backup into a new cluster"
+        )
     known = {node.name for node in directory.nodes}  # An earlier recovery may have removed some of the lost nodes.
     unknown = [name for name in lost if name not in known]
     if unknown:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 
-from ostraka.clock import Clock, WallClock
-from ostraka.transport import TransportError
+from ostraka._transport import TransportError
+from ostraka._util.clock import Clock, WallClock
 from ostraka.v1.recovery_pb2 import GroupRecovery, LogPage, RecoveryPlan
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, StoreError
 from ostraka_server.hosting.hosted_group import HostedGroup

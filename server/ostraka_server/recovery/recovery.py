@@ -6,8 +6,8 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from ostraka.clock import Clock, WallClock
-from ostraka.transport import Transport
+from ostraka._transport import Transport
+from ostraka._util.clock import Clock, WallClock
 from ostraka.v1 import recovery_pb2 as pb
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition

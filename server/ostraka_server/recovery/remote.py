@@ -6,8 +6,8 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from ostraka._transport import Method, Transport, TransportError
 from ostraka.errors import Status, to_wire
-from ostraka.transport import Method, Transport, TransportError
 from ostraka.v1.recovery_pb2 import InspectRequest, InspectResponse, LogPage, ReadLogRequest, ReadLogResponse
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.roster import Roster

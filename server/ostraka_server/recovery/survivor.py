@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from ostraka._shared.waiting import until
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import until
 from ostraka.v1.recovery_pb2 import InspectedReplica, InspectResponse, LogPage, RecoveryPlan
 from ostraka_server.calls import errors
 from ostraka_server.disk.log import AcceptorLog

@@ -24,7 +24,7 @@ from math import inf
 from typing import NamedTuple, Protocol
 from zlib import crc32
 
-from ostraka.clock import Clock, WallClock
+from ostraka._util.clock import Clock, WallClock
 from ostraka.v1.common_pb2 import BOUNDED
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
@@ -153,7 +153,6 @@ class Group:
         """Orders voters for `successors`. A host that knows the state of their nodes replaces it."""
         self._is_stopping = False
         self._host = host
-        self._replies = replies
         self._clock = clock
 
         self.applier = Applier(
@@ -171,6 +170,7 @@ class Group:
             on_split=self._on_split,
             wake=host.wake,
         )
+        replies = self._replies = replies.dated_by(self.applier)
         self.proposer = Proposer(replica, self.applier, clock, wall, host.wake)
         self.read_index = ReadIndex(
             replica, first_nonce, host.send, clock, lambda other: round_trip_to(names.get(other, ""))

@@ -12,7 +12,8 @@ The same applies while replication is congested, because nothing can overtake an
 Rule 5. Large renewals take turns. Only `BULK_LEASES_MAX` of their leases are ahead of any other write, so a client that
 renews many leases cannot delay the renewal of another client's lock.
 Rule 6. A former leader waits for its slots only for a bounded time once it has a successor. The successor normally
-decides them. If it is of a release before 0.7 or has no link to this replica, their outcome is reported as unknown.
+decides them. If it has no link to this replica, their outcome is reported as unknown.
+Rule 7. Every entry has at least the feature level `MINIMUM`, so its commands never run under the rules of a lower one.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from math import inf
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
-from ostraka._shared.priorities import Priority
-from ostraka.clock import Clock, WallClock
-from ostraka.v1.exchange_pb2 import Command
+from ostraka._protocol.priorities import Priority
+from ostraka._util.clock import Clock, WallClock
+from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors, mixed_batches
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
@@ -32,9 +33,8 @@ from ostraka_server.calls.phases import Phase
 from ostraka_server.commands.table import BATCH, RENEW, RESOLVE, Request, request_in
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import Voters, encode_seal
-from ostraka_server.levels import Level
+from ostraka_server.levels import MINIMUM, Level
 from ostraka_server.machine import Machine
-from ostraka_server.machine.mvcc.level_11_deletes import made_deterministic
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.agenda import Duty
 from ostraka_server.shard.applier import Applier
@@ -84,6 +84,17 @@ class _Proposed(NamedTuple):
 class _LevelProposal(NamedTuple):
     ballot: Ballot
     level: int
+
+
+class Restriction(Protocol):
+    """A state in which a leader accepts only some writes (`hosting/lost_files.py`)."""
+
+    @property
+    def rejection(self) -> Reply:
+        """The error for all other writes."""
+
+    def check(self, call: Call) -> Reply | None:
+        """Return the error for a write, or None if it is accepted."""
 
 
 class PendingWrites:
@@ -312,6 +323,7 @@ class Proposer:
         """Whether the last `propose_writes` held back writes of data, because too many changes were unflushed."""
         self.awaits_batch = False
         """Whether writes stay queued until a sync ends, here or on a quorum. See `Group.step_ahead`."""
+        self.restriction: Restriction | None = None
         self.own_change_slot = 0
         """The slot through which a split or a new feature level may change any lease."""
         self._own_slot = 0
@@ -327,6 +339,8 @@ class Proposer:
         self._wall = wall
         self._wake = wake
         self._sequence = 0
+        self._time_min = 0
+        """The lowest logical time of further entries, because of their writes or of a reader."""
         self._level_proposal = _LevelProposal(NO_BALLOT, level=0)
         """The latest proposal of `raise_level`."""
         self._metering: Metering | None = None
@@ -367,6 +381,9 @@ class Proposer:
 
     def add(self, call: Call, delay_s: float = 0.0) -> None:
         """Queue a write, which waits up to `delay_s` for another write to share its entry."""
+        if self.restriction is not None and (rejection := self.restriction.check(call)) is not None:
+            return call.respond(rejection)
+
         due = -inf
         if delay_s:
             due = self._clock.now() + delay_s
@@ -433,16 +450,14 @@ class Proposer:
         """Propose the writes from `next_batch`, and return their slot. The proposal window must have room."""
         self._applier.stats.proposals += 1
         self._applier.stats.entry_commands.observe(len(calls))
-        return self._propose(now, self._commands_of(calls), group_ms, calls=calls)
+        for call in calls:
+            if call.parsed.seen_time > self._time_min:
+                self._time_min = call.parsed.seen_time
+        return self._propose(now, [call.command for call in calls], group_ms, calls=calls)
 
-    def _commands_of(self, calls: Sequence[Call]) -> list[bytes]:
-        if self._applier.machine.level >= Level.EXEMPT_SINGLE_DELETES:
-            return [call.command for call in calls]
-        # Replicas of release 0.4 can disagree about the limits of some deletes, so those must not be proposed as sent.
-        return [
-            made_deterministic(call.command) if call.spec.deletes_ranges(call.request) else call.command
-            for call in calls
-        ]
+    def raise_clock(self, time: int) -> None:
+        """Make the next entry reach a logical time. This proposes nothing, and only a reader's progress needs it."""
+        self._time_min = max(self._time_min, time)
 
     def propose_own(self, now: float, group_ms: int, commands: Sequence[Command]) -> int:
         """Propose commands for which no client waits, and return their slot.
@@ -468,8 +483,7 @@ class Proposer:
         if not self._replica.has_room or self._level_proposal == proposal:
             return False
         self._level_proposal = proposal
-        slot = self._propose(self._clock.now(), level=level)
-        self.own_change_slot = max(self.own_change_slot, slot)
+        self._propose(self._clock.now(), level=level)
         self._wake()
         return True
 
@@ -479,7 +493,7 @@ class Proposer:
 
     def split(self, group: int, at: bytes) -> bool:
         """Propose that the keys from `at` on move to a new shard, number `group`. Return whether it was proposed."""
-        if not self._replica.has_room or self._applier.machine.level < Level.SHARDS:
+        if not self._replica.has_room:
             return False
         slot = self._propose(self._clock.now(), split=Split(group=group, at=at))
         self.own_change_slot = slot + 1  # The entry after a split drops the other shard's leases.
@@ -500,7 +514,7 @@ class Proposer:
     def seal(self, voters: Voters) -> bool:
         """Propose to end the epoch and to continue with these voters. Return whether it was proposed."""
         leadership = self._replica.leadership
-        if leadership is None or not leadership.may_seal or self._applier.machine.level < Level.MEMBERSHIP:
+        if leadership is None or not leadership.may_seal:
             return False
         self._propose(self._clock.now(), seal=encode_seal(self._replica.epoch, voters))
         self._wake()
@@ -509,7 +523,7 @@ class Proposer:
     def propose_empty(self, *, marks_time: bool = False) -> None:
         """Propose an empty entry. With the first entry after a split, each shard drops the other shard's state.
 
-        With `marks_time`, which needs feature level 11, the entry records that the current revision exists by now.
+        With `marks_time`, the entry records that the current revision exists by now.
         """
         if self._replica.has_room:
             self._propose(self._clock.now(), marks_time=marks_time)
@@ -535,10 +549,13 @@ class Proposer:
         marks_time: bool = False,
         metering: Metering | None = None,
     ) -> int:
+        applied_level = self._applier.machine.level
+        level = max(level, applied_level, MINIMUM)
+
         # The proposer, its round and this number make the entry unique, so that `settle` can recognize it.
         self._sequence += 1
         head = EntryPayload(
-            format=level or self._applier.machine.level,
+            format=level,
             proposer=self._replica.id,
             round=self._replica.ballot.round,
             number=self._sequence,
@@ -551,6 +568,8 @@ class Proposer:
             marks_time=marks_time,
             metering=metering,
         )
+        if self._time_min and level >= Level.SNAPSHOTS:
+            tail.time_min = self._time_min
 
         # The commands are copied only once, and keep their place among the fields.
         parts = [seal, head.SerializeToString()]
@@ -561,6 +580,8 @@ class Proposer:
         slot = self._replica.propose(payload, now)
         assert slot is not None, "the caller must check that the proposal window has room"
         self.writes.proposed(slot, payload, calls)
+        if level > applied_level:
+            self.own_change_slot = max(self.own_change_slot, slot)
         self._abandon_at = inf  # The wait for a successor begins again after this leadership.
         return slot
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from enum import Enum
 
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import within
 from ostraka_server.paxos import PaxosConfig
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.shard.group import Group

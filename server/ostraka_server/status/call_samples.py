@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.cluster_pb2 import CallSample
 from ostraka_server.commands.table import RENEW
 from ostraka_server.gateway.admission import LONG_POLLS, Tally

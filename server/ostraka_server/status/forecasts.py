@@ -20,9 +20,9 @@ from math import inf
 from statistics import median
 from typing import Final
 
-from ostraka._shared.phrases import counted, duration
-from ostraka._shared.releases import release_of_level
-from ostraka.clock import Clock, WallClock
+from ostraka._protocol.releases import release_of_level
+from ostraka._util.clock import Clock, WallClock
+from ostraka._util.phrases import counted, duration
 from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.access.policy import Policy
 from ostraka_server.access.source import PolicySource

@@ -26,7 +26,7 @@ def contended_locks(groups: Iterable[Group]) -> list[ContendedLock]:
             described = ContendedLock(
                 name=lock.name,
                 shard=group.shard,
-                holder=_holder(LockClient.FromString(holder.by)),
+                holder=client_name(LockClient.FromString(holder.by)),
                 held_ms=max(0, lessor.leases.time_ms - holder.held_ms),
                 waiters=len(lock.queue),
             )
@@ -39,7 +39,7 @@ def most_contended(locks: Iterable[ContendedLock]) -> list[ContendedLock]:
     return nlargest(LOCKS_MAX, locks, key=lambda lock: (lock.waiters, lock.held_ms, lock.name))
 
 
-def _holder(by: LockClient) -> str:
-    """Format a lock holder as `host:pid label`."""
+def client_name(by: LockClient) -> str:
+    """Format the holder of a lock, or a waiter, as `host:pid label`."""
     process = f"{by.host}:{by.pid}" if by.host else ""
     return f"{process} {by.label}".strip()

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.errors import Status
 from ostraka.v1.load_pb2 import LoadReport
 from ostraka_server.gateway.gateway import Gateway

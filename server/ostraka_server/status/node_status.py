@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib.metadata import version
 
-from ostraka._health.reports import groups_named
-from ostraka.clock import Clock
+from ostraka._protocol.health.reports import groups_named
+from ostraka._util.clock import Clock
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka_server.access.source import PolicySource

@@ -178,12 +178,9 @@ def _describe_unreported(view: View, reachable: set[NodeId]) -> list[pb.ShardPla
 def _reachable(view: View, is_reachable: Callable[[str], bool]) -> set[NodeId]:
     """Return the nodes that are in contact with this one.
 
-    A frozen node keeps its connections, so a node must also send notices, unless it is starting or may run an earlier
-    release.
+    A frozen node keeps its connections, so a node must also send notices, unless it is starting.
     """
     connected = {node.id for name, node in view.directory.occupants.items() if is_reachable(name)}
-    if not view.directory.version:  # Until the cluster has a node directory, a node may run an earlier release.
-        return connected
     return connected & {*view.live, *view.starting}
 
 

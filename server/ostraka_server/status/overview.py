@@ -12,17 +12,17 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from heapq import nlargest
 from typing import Any, Final, NamedTuple
+from urllib.parse import quote
 
-from ostraka._health import reports
-from ostraka._health.links import list_links
-from ostraka._health.survey import Survey
-from ostraka._health.verdict import Health, Verdict, verdict_at_cut_off_node, verdict_of
-from ostraka._shared.background import Background
-from ostraka._shared.releases import release_of_node
-from ostraka.clock import Clock
+from ostraka._protocol.health import reports
+from ostraka._protocol.health.links import list_links
+from ostraka._protocol.health.survey import Survey
+from ostraka._protocol.health.verdict import Health, Verdict, verdict_at_cut_off_node, verdict_of
+from ostraka._transport import STATUS, Transport, TransportError
+from ostraka._transport.identity import OneCluster
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock
 from ostraka.errors import ConnectionLost, OstrakaError
-from ostraka.transport import STATUS, Transport, TransportError
-from ostraka.transport.identity import OneCluster
 from ostraka.v1.access_pb2 import AccessMode
 from ostraka.v1.cluster_pb2 import (
     Member,
@@ -87,13 +87,18 @@ class Overview:
         shard_numbers = [shard["shard"] for shard in shards]
         survey = self._survey(members, outcomes, report)
         verdict = self._verdict(survey)
+        scheme = "https" if own.certificate_expires_ms else "http"  # All nodes have TLS, or none has.
         nodes = [
-            _describe_member(member, statuses.get(member.node)) | _membership(member.node, report) for member in members
+            _describe_member(member, statuses.get(member.node))
+            | _membership(member.node, report)
+            | {"page": f"{scheme}://{member.http_address}/" if member.http_address else None}
+            for member in members
         ]
         report = _as_far_as_known(survey)
         return {
             "cluster": self._status.cluster_name,
             "node": self._status.name,
+            "is_cut_off": not is_removed and self._is_cut_off(survey),
             "problems": list(verdict.problems),
             "warnings": list(verdict.warnings),
             "nodes": nodes,
@@ -154,10 +159,11 @@ class Overview:
             verdict = verdict_of(survey)
             return replace(verdict, problems=[*verdict.problems, "The cluster is not formed yet."])
 
-        # Through a relay, even a node that is cut off may learn what the majority knows.
-        if all(map(survey.is_cut_off, survey.statuses)):
-            return verdict_at_cut_off_node(survey)
-        return verdict_of(survey)
+        return verdict_at_cut_off_node(survey) if self._is_cut_off(survey) else verdict_of(survey)
+
+    def _is_cut_off(self, survey: Survey) -> bool:
+        """Return whether this node cannot learn the state of the cluster, not even through a relay."""
+        return self._status.serving() is not None and all(map(survey.is_cut_off, survey.statuses))
 
     def _describe_shards(self, statuses: Mapping[str, StatusResponse]) -> Iterator[dict[str, Any]]:
         voters = _voters_by_group(statuses)
@@ -205,6 +211,7 @@ class Overview:
             "list": [
                 {
                     "name": printable(lock.name),
+                    "id": quote(lock.name),
                     "holder": printable(lock.holder.encode()),
                     "held_ms": lock.held_ms,
                     "waiting": lock.waiters,
@@ -266,7 +273,7 @@ def _describe_status(status: StatusResponse) -> dict[str, object]:
     voters = [replica for replica in status.replicas if replica.shard != SYSTEM_SHARD and replica.role != "learner"]
     return {
         "state": "serving" if status.ready else "starting",
-        "version": release_of_node(status.version, status.feature_level),
+        "version": status.version,
         "certificate_expires_ms": status.certificate_expires_ms or None,
         "uptime_s": status.uptime_ms // 1000,
         "shards": len(voters),

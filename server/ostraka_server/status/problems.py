@@ -12,9 +12,9 @@ from enum import StrEnum, auto
 from math import inf
 from typing import NamedTuple
 
-from ostraka._health.reports import groups_named
-from ostraka._shared.phrases import counted, duration
-from ostraka.clock import Clock, WallClock
+from ostraka._protocol.health.reports import groups_named
+from ostraka._util.clock import Clock, WallClock
+from ostraka._util.phrases import counted, duration
 from ostraka_server.access.text import show
 from ostraka_server.calls.errors import FREE_SPACE
 from ostraka_server.cluster.split_policy import AUTOMATIC_SHARDS_MAX, WARNING_SHARDS, likely_unit
@@ -182,7 +182,25 @@ def of_disk(node: str, replicas: Replicas) -> Iterator[Finding]:
     """Yield the problems of a node's disk."""
     reserve = replicas.reserve
     disk = replicas.disk
-    if reserve.refusal is not None:
+    if lost := sorted(replicas.files.lost.copy().items()):
+        path, loss = lost[0]
+        others = f", and {counted(len(lost) - 1, 'other file')} as well" if len(lost) > 1 else ""
+        yield Kind.FILES_DELETED.problem(
+            f"{node} can no longer store writes, because {path} was {loss} while the node was running{others}. Take "
+            "a backup now with `ostraka backup create`, and restart no node before that, because the running "
+            "processes may have the last copy. Then see OstrakaFilesDeleted in the runbook.",
+            f"data files of {node} were lost",
+        )
+
+    if reserve.log_free_bytes < reserve.log_needed_bytes:
+        yield Kind.DISK_FULL.problem(
+            f"The disk that holds the log of {node} is full: {int(reserve.log_free_bytes) >> 20:,} MiB are free, and "
+            f"storing new data needs {reserve.log_needed_bytes >> 20:,} MiB. Enlarge that volume, or delete the files "
+            "of other programs on it.",
+            f"the disk of the log of {node} was full",
+            instance="log",
+        )
+    if reserve.refusal is not None and reserve.free_bytes < reserve.needed_bytes:
         remedy = f"History takes only {reserve.history_bytes >> 20:,} MiB of it. To create free space, {FREE_SPACE}"
         missing_bytes = reserve.needed_bytes - reserve.free_bytes
         if 0 < missing_bytes <= reserve.history_bytes:

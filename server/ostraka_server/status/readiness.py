@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import NamedTuple
 
-from ostraka._health.reports import groups_named, without_remedy
-from ostraka.clock import Clock
+from ostraka._protocol.health.reports import groups_named, without_remedy
+from ostraka._util.clock import Clock
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.local import LocalReplicas, published_shards
 from ostraka_server.gateway.routing import SYSTEM_GROUP, SYSTEM_SHARD

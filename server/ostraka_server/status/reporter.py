@@ -23,8 +23,8 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import within
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.notices import NoticeBoard

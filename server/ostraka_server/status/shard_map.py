@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ostraka._health.reports import blocked, is_under_replicated
+from ostraka._protocol.health.reports import blocked, is_under_replicated
 from ostraka.v1.cluster_pb2 import NodesResponse, ShardMove, ShardPlacement, StatusResponse
 
 

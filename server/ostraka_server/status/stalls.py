@@ -8,6 +8,9 @@ A sync is timed by the clock, so it also seems slow if the process is not schedu
    fixed interval would stay in step.
 3. After a late timer, it runs every `FAST_INTERVAL_S` for a while, which finds nearly all stalls.
 4. It runs only while the log is being written, so that an idle node does not wake up for it.
+5. The event loop also waits when it reads a part of a store that is not cached. That time belongs to the disk. If it
+   has read from a disk, a stall is therefore at most the time that it has spent in the kernel's run queue.
+   The rest is reported as a slow disk, because a loop that waits for reads starts too few syncs to reveal one.
 """
 
 from __future__ import annotations
@@ -19,8 +22,9 @@ from itertools import cycle
 from math import inf
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.status.problems import Finding, Kind
+from ostraka_server.status.thread_waits import ThreadWaits
 
 INTERVALS_S = 0.41, 0.37, 0.43, 0.39, 0.42
 """They are shorter than a sync that is reported, so that a stall which causes one always delays the timer."""
@@ -38,6 +42,9 @@ STARVED_S = 1.5
 STARVED_WINDOW_S = 20.0
 """A node is *starved* if its stalls add up to `STARVED_S` in this time, which covers the syncs that judge a disk."""
 
+SLOW_READS_S = 3.0
+"""A disk is slow if the event loop has waited this long for its reads within `STARVED_WINDOW_S`."""
+
 REMEMBERED_S = 32.0
 """How long a stall is kept. That covers the report of a long sync."""
 
@@ -49,14 +56,23 @@ class _Stall(NamedTuple):
     interval_s: float
 
 
+class _ReadWait(NamedTuple):
+    ended_at: float
+    seconds: float
+
+
 class Stalls:
     """The recent stalls of a node's event loop."""
 
-    def __init__(self, node: str, clock: Clock, cpu_seconds: Callable[[], float]) -> None:
+    def __init__(
+        self, node: str, clock: Clock, cpu_seconds: Callable[[], float], waits: Callable[[], ThreadWaits] = ThreadWaits
+    ) -> None:
         self._node = node
         self._clock = clock
         self._cpu_seconds = cpu_seconds
+        self._waits = waits
         self._stalls = deque[_Stall]()
+        self._read_waits = deque[_ReadWait]()
         self._log_sequence = 0
         self._written_at = -inf
         self._is_writing = asyncio.Event()
@@ -80,6 +96,7 @@ class Stalls:
             await self._is_writing.wait()
             began = clock.now()
             cpu_before_s = self._cpu_seconds()
+            waits_before = self._waits()
             interval_s = FAST_INTERVAL_S if began < fast_until else next(intervals_s)
             await clock.sleep(interval_s)
 
@@ -88,6 +105,11 @@ class Stalls:
             if late_s >= STALL_S_MIN:
                 fast_until = now + FAST_FOR_S
                 stall_s = late_s - (self._cpu_seconds() - cpu_before_s)
+                waits = self._waits()
+                if waits.blocks_read > waits_before.blocks_read:
+                    read_wait_s = max(0.0, stall_s - (waits.run_queue_s - waits_before.run_queue_s))
+                    self._read_waits.append(_ReadWait(now, read_wait_s))
+                    stall_s -= read_wait_s
                 if stall_s >= STALL_S_MIN:
                     self._stalls.append(_Stall(now, stall_s, interval_s))
 
@@ -96,19 +118,32 @@ class Stalls:
         return self._stalled_s(STARVED_WINDOW_S) >= STARVED_S
 
     def attribute(self, of_disk: Iterable[Finding], long_sync_s: float) -> Iterator[Finding]:
-        """Yield a disk's problems, but name the lack of CPU time instead of slow syncs that stalls can explain."""
+        """Yield a disk's problems and its slow reads, but blame the CPU for slow syncs that stalls can explain."""
         while self._stalls and self._stalls[0].ended_at < self._clock.now() - REMEMBERED_S:
             self._stalls.popleft()
 
+        while self._read_waits and self._read_waits[0].ended_at < self._clock.now() - STARVED_WINDOW_S:
+            self._read_waits.popleft()
+
+        has_slow_syncs = False
         for finding in of_disk:
             if finding.kind == Kind.DISK_SLOW:
                 is_explained = self.is_starved()
+                has_slow_syncs = not is_explained
             elif finding.kind == Kind.SLOW_SYNC:
                 longest_s = max((stall.seconds + stall.interval_s for stall in self._stalls), default=0.0)
                 is_explained = longest_s >= long_sync_s or self._stalled_s(REMEMBERED_S) >= STARVED_S
             else:
                 is_explained = False
             yield self._lack_of_cpu()._replace(warning=finding.warning) if is_explained else finding
+
+        read_wait_s = sum(wait.seconds for wait in self._read_waits)
+        if read_wait_s >= SLOW_READS_S and not has_slow_syncs:
+            yield Kind.DISK_SLOW.problem(
+                f"The disk of {self._node} is slow: the node has waited for reads for at least {read_wait_s:.1f} s of "
+                f"the last {STARVED_WINDOW_S:.0f} s. Check whether its volume is throttled, shared or failing.",
+                f"the disk of {self._node} was slow",
+            )
 
     def _stalled_s(self, window_s: float) -> float:
         since = self._clock.now() - window_s

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka_server.machine.mvcc.stepwise import Steps
 
 T = TypeVar("T")

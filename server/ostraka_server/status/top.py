@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Final, NamedTuple
 
-from ostraka._shared.background import Background
-from ostraka._shared.top import TABLES
-from ostraka.clock import Clock
-from ostraka.transport import TOP, Transport, TransportError
-from ostraka.transport.identity import OneCluster
+from ostraka._protocol.top import TABLES
+from ostraka._transport import TOP, Transport, TransportError
+from ostraka._transport.identity import OneCluster
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock
 from ostraka.v1.cluster_pb2 import Member
 from ostraka.v1.top_pb2 import TopRequest, TopResponse
 from ostraka_server.access.guard import ClientCaller

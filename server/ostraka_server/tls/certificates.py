@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -13,30 +12,22 @@ from typing import Any, NamedTuple
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
-from ostraka.clock import SystemWallClock
-from ostraka.tls import CertificateError, Made, MadeOfFiles, Pem
+from ostraka._transport.tls import CertificateError, Made, MadeOfFiles
+from ostraka._util.clock import SystemWallClock
 from ostraka_server.config import Config
 from ostraka_server.config import Tls as Settings
-from ostraka_server.config.parsers import is_loopback
 from ostraka_server.tls.expiry import CA_WARNING_S, ClientCertificates, Validity, path_to, validity
 from ostraka_server.tls.faults import Expected
-from ostraka_server.tls.files import Held, InUse, NodeAsClient, NodeFiles
-from ostraka_server.tls.node_names import (
-    Check,
-    NameCheck,
-    chain_in,
-    descends,
-    enforce,
-    forbid_resumption,
-    has_signed,
-    parse,
-)
+from ostraka_server.tls.files import InUse, NodeAsClient, NodeFiles
+from ostraka_server.tls.grpcio_credentials import Pem
+from ostraka_server.tls.node_names import Check, NameCheck, chain_in, descends, enforce, forbid_resumption, has_signed
+from ostraka_server.tls.pem import cas_in, parse
 
 ANY_NAMES = Expected()
 
 
 class Certificates:
-    """The TLS contexts and settings of one node, which are reloaded when their files change."""
+    """The TLS contexts and settings of one node. Only the constructor and `reload` touch its files."""
 
     def __init__(self, settings: Settings, expected: Expected = ANY_NAMES) -> None:
         """Load the certificate and key files. Raises CertificateError if one of them cannot be used.
@@ -52,13 +43,9 @@ class Certificates:
 
         self.client_ca_files = (settings.client_ca, ca) if settings.client_ca is not None else ()
         """The CAs of the certificates that the client port accepts. If empty, clients need no certificate."""
-        http_ca_files = () if settings.http_ca is None else (settings.http_ca, ca)
 
         names = settings.node_names
         check_node = NameCheck(names) if names else None
-        check_http = NameCheck(names, settings.http_ca) if names and settings.http_ca else None
-        self.check_client = NameCheck(names, settings.client_ca) if names and settings.client_ca else None
-        """The check of a client's certificate in addition to `client_ca_files`, if there is one."""
 
         wall = SystemWallClock()
         client_cas_by_setting = _client_cas_by_setting(settings)
@@ -66,16 +53,22 @@ class Certificates:
         self.as_client = NodeAsClient(ca, cert, key, held=self._files)
         """The CA, certificate and key with which this node makes gRPC calls to other nodes."""
 
+        self.check_client = self._name_check(names, settings.client_ca)
+        """The check of a client's certificate in addition to `client_ca_files`, if there is one."""
+
         # If one CA signs both, only `tls.node_names` distinguishes a node's certificate from a client's.
         is_ca_shared = bool(names) and _ca_separation_problem(settings) != ""
-        self.clients = ClientCertificates(
-            list(client_cas_by_setting.values()), wall, check_node if is_ca_shared else None
-        )
+        client_cas = self._follow(lambda files: _cas_of(files, *client_cas_by_setting.values()))
+        self.clients = ClientCertificates(client_cas.get, wall, check_node if is_ca_shared else None)
         """The clients whose certificates are near their expiry."""
 
         self.replicas = self._contexts(ssl.PROTOCOL_TLS_SERVER, (ca,), check_node)
         self.to_replicas = self._contexts(ssl.PROTOCOL_TLS_CLIENT, (ca,), check_node)
-        self.http = self._contexts(ssl.PROTOCOL_TLS_SERVER, http_ca_files, check_http, self.clients)
+        if settings.http_ca is None:
+            self.http = self._follow(self._open_http_context)
+        else:
+            check_http = self._name_check(names, settings.http_ca)
+            self.http = self._contexts(ssl.PROTOCOL_TLS_SERVER, (settings.http_ca, ca), check_http, self.clients)
         self._period = self._follow(partial(_load_period, ca))
         self._ca_validities = self._follow(partial(_load_ca_validities, ca, client_cas_by_setting))
 
@@ -93,6 +86,17 @@ class Certificates:
             return None
         return cls(config.tls, Expected(config.node, config.advertise_client.host))
 
+    def reload(self) -> None:
+        """Let new connections use the files that have changed. This blocks the calling thread."""
+        self._files.reload()
+
+    def _name_check(self, names: Sequence[str], client_ca: Path | None) -> Check | None:
+        """Return the check of a port that accepts nodes and the clients of a CA file, if that port needs one."""
+        if not names or client_ca is None:
+            return None
+        current = self._follow(lambda files: NameCheck(names, _cas_of(files, client_ca)))
+        return lambda chain: current.get()(chain)
+
     def _follow(self, make: Callable[[InUse], Made]) -> MadeOfFiles[Made]:
         """Cache an object that is built from the contents in use."""
         return MadeOfFiles((), lambda: make(self._files.get()), self._files.get)
@@ -101,6 +105,13 @@ class Certificates:
         self, side: int, ca_files: Sequence[Path], check: Check | None, clients: ClientCertificates | None = None
     ) -> MadeOfFiles[ssl.SSLContext]:
         return self._follow(partial(_context, side, ca_files, check, clients))
+
+    def _open_http_context(self, files: InUse) -> ssl.SSLContext:
+        """Return a context that verifies the certificates of clients, but also lets probes connect without one."""
+        context = _context(ssl.PROTOCOL_TLS_SERVER, self.client_ca_files, self.check_client, self.clients, files)
+        if self.client_ca_files:
+            context.verify_mode = ssl.CERT_OPTIONAL
+        return context
 
     def for_clients(self) -> MadeOfFiles[ssl.SSLContext]:
         """Return the contexts for a port that is not served by gRPC and accepts the same clients as the client port."""
@@ -159,7 +170,7 @@ def replica_port_problem(config: Config) -> str:
     """
     if config.tls.cert is not None:
         return shared_ca_problem(config.tls)
-    if config.listen_replica.host == "localhost" or is_loopback(config.listen_replica.host):
+    if config.listen_replica not in config.open_to_others:
         return ""
     return (
         f"the replica port listens on {config.listen_replica} without TLS, so anyone who can reach it can act as a "
@@ -168,7 +179,7 @@ def replica_port_problem(config: Config) -> str:
 
 
 def shared_ca_problem(settings: Settings) -> str:
-    """Return a warning if the replica port would accept the certificates of clients, or else ""."""
+    """Return the problem if the replica port would accept the certificates of clients, or else ""."""
     if settings.node_names:
         return ""
     return _ca_separation_problem(settings)
@@ -181,7 +192,7 @@ def _client_cas_by_setting(settings: Settings) -> dict[str, Path]:
 
 
 def _ca_separation_problem(settings: Settings) -> str:
-    """Return a warning unless the CAs for clients are certainly separate from those for nodes, or else ""."""
+    """Return the problem unless the CAs for clients are certainly separate from those for nodes, or else ""."""
     if settings.ca is None:
         return ""
     for name, path in _client_cas_by_setting(settings).items():
@@ -235,11 +246,11 @@ def _load_ca_validities(ca_file: Path, client_cas_by_setting: Mapping[str, Path]
     The other CAs in these files may be retired. `ClientCertificates` finds those that a client still depends on.
     """
     chain = parse(files.cert.pem, files.cert.path)
-    trusted = _parsed_cas(files.cas[ca_file])
+    trusted = _cas_of(files, ca_file)
     roots = [ca for ca in trusted if ca.issuer == ca.subject]
     path = path_to(roots, [*chain, *trusted])
     candidates = {"tls.ca": path[-1:]}  # The path ends with the root, and is empty if no root is trusted.
-    candidates |= {name: _parsed_cas(files.cas[file]) for name, file in client_cas_by_setting.items()}
+    candidates |= {name: _cas_of(files, file) for name, file in client_cas_by_setting.items()}
     return {name: validity(max(cas, key=_end_of), CA_WARNING_S) for name, cas in candidates.items() if cas}
 
 
@@ -256,7 +267,7 @@ def _load_period(ca_file: Path, files: InUse) -> _Period:
     An intermediate CA counts even if it is only in `ca_file`. Of several copies there, the longest-lasting one counts.
     """
     chain = parse(files.cert.pem, files.cert.path)
-    unused = [ca for ca in _parsed_cas(files.cas[ca_file]) if ca.issuer != ca.subject]
+    unused = [ca for ca in _cas_of(files, ca_file) if ca.issuer != ca.subject]
 
     # Extend the chain with the intermediate CAs that are only in the CA file.
     while issuers := [ca for ca in unused if has_signed(ca, chain[-1])]:
@@ -267,10 +278,8 @@ def _load_period(ca_file: Path, files: InUse) -> _Period:
     return _Period(first.not_valid_before_utc.timestamp(), first.not_valid_after_utc.timestamp())
 
 
-def _parsed_cas(held: Held) -> list[x509.Certificate]:
-    with suppress(CertificateError):  # OpenSSL accepts some CAs that `cryptography` cannot parse.
-        return parse(held.pem, held.path)
-    return []
+def _cas_of(files: InUse, *ca_files: Path) -> list[x509.Certificate]:
+    return [ca for file in ca_files for ca in cas_in(files.cas[file].pem)]
 
 
 def _end_of(certificate: x509.Certificate) -> datetime:

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import lru_cache, partial
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from cryptography import x509
 
-from ostraka._shared.phrases import duration
-from ostraka.clock import WallClock
-from ostraka.tls import CertificateError, MadeOfFiles, Tls
+from ostraka._transport.tls import MadeOfFiles
+from ostraka._util.clock import WallClock
+from ostraka._util.phrases import duration
 from ostraka_server.logging_setup import fields
-from ostraka_server.tls.node_names import VERDICTS_MAX, Check, has_signed, parse
+from ostraka_server.tls.node_names import VERDICTS_MAX, Check, has_signed
 
 WARNING_S: Final = 7 * 86_400
 CA_WARNING_S: Final = 30 * 86_400
@@ -54,14 +52,6 @@ def validity(certificate: x509.Certificate, warning_s: float = WARNING_S) -> Val
     return Validity(start.timestamp(), end.timestamp(), certificate.subject.rfc4514_string(), warning_s)
 
 
-def cas_in(file: Path) -> list[x509.Certificate]:
-    """Return the CAs in a file, or none if only OpenSSL can parse it. Raises CertificateError if it is unreadable."""
-    pem = Tls(file).read().ca
-    with suppress(CertificateError):
-        return parse(pem, file)
-    return []
-
-
 def path_to(trusted: Sequence[x509.Certificate], chain: Sequence[x509.Certificate]) -> list[x509.Certificate]:
     """Return the certificates from the first one in `chain` to a trusted CA, or none if there is no such path.
 
@@ -92,11 +82,14 @@ class ClientCertificates:
     until its subject presents a renewed one, until it expires, or for `REMEMBERED_S`.
     """
 
-    def __init__(self, files: Sequence[Path], wall: WallClock, check_node: Check | None = None) -> None:
-        """Follow the clients of the CAs in `files`. Peers that `check_node` accepts are nodes, and are ignored."""
+    def __init__(
+        self, cas: Callable[[], Sequence[x509.Certificate]], wall: WallClock, check_node: Check | None = None
+    ) -> None:
+        """Follow the clients of the current `cas`. Peers that `check_node` accepts are nodes, and are ignored."""
         self._wall = wall
         self._check_node = check_node
-        self._paths = MadeOfFiles(files, partial(self._load, files))
+        self._paths = MadeOfFiles((), lambda: lru_cache(VERDICTS_MAX)(partial(self._path, cas())), cas)
+        """`_path` for the current CAs, with a cache that lasts until they change."""
         self._reports: dict[str, _Report] = {}
         """The clients that are reported, by their subject."""
 
@@ -129,11 +122,6 @@ class ClientCertificates:
 
     def _drop_old_reports(self, now: float) -> None:
         self._reports = {subject: report for subject, report in self._reports.items() if now < report.until}
-
-    def _load(self, files: Sequence[Path]) -> Callable[[bytes], list[Validity]]:
-        """Return `_path` for the CAs in these files, with a cache that lasts until the files change."""
-        trusted = [ca for file in files for ca in cas_in(file)]
-        return lru_cache(VERDICTS_MAX)(partial(self._path, trusted))
 
     def _path(self, trusted: Sequence[x509.Certificate], chain: bytes) -> list[Validity]:
         """Return the validity of a client's certificate and of its CAs, or an empty list for any other peer."""

@@ -9,9 +9,10 @@ from typing import Final, NamedTuple
 
 from cryptography import x509
 
-from ostraka.tls import Tls, show, trust
+from ostraka._transport.tls import read_pem, show, trust
 from ostraka_server.tls.listening import reason
-from ostraka_server.tls.node_names import Check, names_of, parse
+from ostraka_server.tls.node_names import Check, names_of
+from ostraka_server.tls.pem import parse
 
 _IGNORE_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the module `ssl` has no name."""
@@ -30,7 +31,7 @@ def faults_of(cert: Path, key: Path, ca: Path, expected: Expected, check_node: C
 
     The checks are independent, so that one fault hides no other. Raises CertificateError if a file cannot be loaded.
     """
-    pem = Tls(cert=cert, key=key).read().cert
+    pem = read_pem(cert)
     faults = {}
     server = _context(ssl.PROTOCOL_TLS_SERVER, cert, key, ca)
     if why := why_rejected(_context(ssl.PROTOCOL_TLS_CLIENT, cert, key, ca), server):

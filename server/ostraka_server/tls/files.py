@@ -4,14 +4,13 @@
 2. A certificate and its key take effect together, unless they have a fault that the pair in use lacks. Both pairs are
    judged by the current CAs. An expired pair is worth nothing, so any pair that loads replaces it.
 3. The decision is repeated when a file changes, and when a certificate that it depends on becomes valid or expires.
+4. Only `NodeFiles.reload` and the constructor touch the files, whose file system may hang. All else uses copies.
 """
 
 from __future__ import annotations
 
 import os
 import ssl
-import threading
-from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -20,11 +19,11 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import NamedTuple
 
-from ostraka.clock import WallClock
-from ostraka.parsing.x509 import certificates
-from ostraka.tls import CertificateError, Tls, log_kept, show, state_of, trust
+from ostraka._transport.tls import CertificateError, Tls, flaw_of, log_kept, show, state_of, trust
+from ostraka._util.clock import WallClock
 from ostraka_server.tls.faults import Expected, faults_of
-from ostraka_server.tls.node_names import Check, parse
+from ostraka_server.tls.node_names import Check
+from ostraka_server.tls.pem import cas_in, parse, read_ca, read_pair
 
 CLOCK_MARGIN_S = 1.0
 """OpenSSL compares whole seconds, so a certificate's validity is certain to have changed only after this time."""
@@ -40,11 +39,9 @@ class Held(NamedTuple):
     def as_file(self) -> Iterator[Path]:
         """Yield a file with these contents, because the module `ssl` loads keys only from files.
 
-        That is the original unless it has changed. A copy stays in memory where the system allows it.
+        It stays in memory where the system allows it, as Linux does.
         """
-        if self._is_unchanged():
-            yield self.path
-        elif hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+        if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
             with open(os.memfd_create("pem"), "wb", buffering=0) as memory:
                 memory.write(self.pem)
                 yield Path(f"/proc/self/fd/{memory.fileno()}")
@@ -53,16 +50,10 @@ class Held(NamedTuple):
                 temporary.write(self.pem)
                 yield Path(temporary.name)
 
-    def _is_unchanged(self) -> bool:
-        try:
-            return self.path.read_bytes().removeprefix(BOM_UTF8) == self.pem
-        except OSError:
-            return False
-
 
 @dataclass(frozen=True, eq=False)
 class InUse:
-    """One decision. Each is a new object, so that a context that was built while a file changed is built again."""
+    """One decision. Each is a new object, by which the contexts that were built from it notice a change."""
 
     cert: Held
     key: Held
@@ -78,7 +69,7 @@ class InUse:
 
 
 class NodeFiles:
-    """Follows a node's TLS files. Any thread may use it."""
+    """Follows a node's TLS files. One thread calls `reload`, and any thread may call `get`."""
 
     def __init__(
         self,
@@ -96,7 +87,6 @@ class NodeFiles:
         self._expected = expected
         self._check_node = check_node
         self._wall = wall
-        self._lock = threading.Lock()
         self._state = self._current_state()
         self._decide_again_at = inf
         cas = {file: _load_ca(file) for file in ca_files}
@@ -104,16 +94,20 @@ class NodeFiles:
 
     def get(self) -> InUse:
         """Return the contents for new connections."""
-        with self._lock:
-            state = self._current_state()
-            now = self._wall.unix_ms() / 1000
-            if state != self._state or now >= self._decide_again_at:
-                chosen, decide_again_at = self._decide(now)
-                if self._current_state() == state:  # Otherwise the files are still being replaced.
-                    self._in_use = chosen
-                    self._state = state
-                    self._decide_again_at = decide_again_at
-            return self._in_use
+        return self._in_use
+
+    def reload(self) -> None:
+        """Decide again if that is due. This blocks the calling thread."""
+        state = self._current_state()
+        now = self._wall.unix_ms() / 1000
+        if state == self._state and now < self._decide_again_at:
+            return
+
+        chosen, decide_again_at = self._decide(now)
+        if self._current_state() == state:  # Otherwise the files are still being replaced.
+            self._in_use = chosen
+            self._state = state
+            self._decide_again_at = decide_again_at
 
     def _current_state(self) -> tuple[object, ...]:
         return tuple(state_of(file) for file in (self._cert, self._key, *self._ca_files))
@@ -138,14 +132,14 @@ class NodeFiles:
             return new, inf
 
         log_kept(f"{self._cert} is not used, because {', and '.join(faults)}")
-        involved = certificates(b"\n".join((old.cert.pem, new.cert.pem, cas[self._ca_files[0]].pem)))
-        changes = (time + CLOCK_MARGIN_S for each in involved for time in (each.not_before, each.not_after))
+        involved = cas_in(b"\n".join((old.cert.pem, new.cert.pem, cas[self._ca_files[0]].pem)))
+        limits = (time for each in involved for time in (each.not_valid_before_utc, each.not_valid_after_utc))
+        changes = (time.timestamp() + CLOCK_MARGIN_S for time in limits)
         return old, min((time for time in changes if time > now), default=inf)
 
     def _load_pair(self) -> tuple[Held, Held]:
-        pem = Tls(cert=self._cert, key=self._key).read()
-        parse(pem.cert, self._cert)
-        return Held(self._cert, pem.cert), Held(self._key, pem.key)
+        cert, key = read_pair(self._cert, self._key)
+        return Held(self._cert, cert), Held(self._key, key)
 
     def _new_faults(self, old: InUse, new: InUse, now: float) -> list[str]:
         """Describe the faults that keep the new pair from replacing the old one."""
@@ -167,6 +161,15 @@ class NodeAsClient(Tls):
 
     held: NodeFiles = field(kw_only=True)
 
+    @property
+    def files(self) -> list[Path]:
+        return []
+
+    def flaw(self) -> str | None:
+        in_use = self.held.get()
+        with _reporting_copies(), in_use.cert.as_file() as cert, in_use.key.as_file() as key:
+            return flaw_of(cert, key)
+
     def load_into(self, context: ssl.SSLContext) -> None:
         assert self.ca is not None
         self.held.get().load_into(context, [self.ca])
@@ -176,7 +179,7 @@ class NodeAsClient(Tls):
 
 
 def _load_ca(file: Path) -> Held:
-    return Held(file, Tls(file).read().ca)
+    return Held(file, read_ca(file))
 
 
 @contextmanager
@@ -184,4 +187,4 @@ def _reporting_copies() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise CertificateError(f"cannot copy the previous contents of a TLS file: {error.strerror}") from error
+        raise CertificateError(f"cannot copy the contents of a TLS file: {error.strerror}") from error

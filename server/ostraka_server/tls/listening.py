@@ -14,8 +14,8 @@ import ssl
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from ostraka.clock import BootClock
-from ostraka.tls import MadeOfFiles
+from ostraka._transport.tls import MadeOfFiles
+from ostraka._util.clock import BootClock
 from ostraka_server.config import Address
 from ostraka_server.config.parsers import is_wildcard
 from ostraka_server.logging_setup import LogLimiter, fields

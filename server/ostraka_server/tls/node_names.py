@@ -9,16 +9,13 @@ from __future__ import annotations
 
 import re
 import ssl
-from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
-from pathlib import Path
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.x509.oid import NameOID
-
-from ostraka.tls import CertificateError, MadeOfFiles, Tls
 
 VERDICTS_MAX: Final = 1024
 """The number of chains whose result is cached, because a gRPC port checks the chain for each RPC."""
@@ -30,32 +27,28 @@ Check: TypeAlias = Callable[[bytes], str]
 class NameCheck:
     """Checks the peers of one port, after TLS has verified their certificates."""
 
-    def __init__(self, patterns: Sequence[str], client_ca: Path | None = None) -> None:
-        """Create the check. A certificate from a CA in `client_ca` may have any name. Raises CertificateError."""
+    def __init__(self, patterns: Sequence[str], client_cas: Iterable[x509.Certificate] = ()) -> None:
+        """Create the check. A certificate from one of `client_cas` may have any name."""
         self._patterns = patterns
         # A "*" matches within one label of a name.
         alternatives = [re.escape(pattern).replace(r"\*", "[^.]*") for pattern in patterns]
         self._pattern = re.compile("|".join(alternatives), re.IGNORECASE | re.ASCII)
-        # A change of the CA file creates the check again, which discards its cached results.
-        self._check = MadeOfFiles([] if client_ca is None else [client_ca], partial(self._load, client_ca))
+        self._client_cas = list(client_cas)
+        self._check = lru_cache(VERDICTS_MAX)(self._problem)
 
     def __call__(self, chain: bytes) -> str:
         """Return why the peer with this chain is rejected, or an empty string. See `Check`."""
-        return self._check.get()(chain)
+        return self._check(chain)
 
-    def _load(self, client_ca: Path | None) -> Check:
-        cas = [] if client_ca is None else parse(Tls(client_ca).read().ca, client_ca)
-        return lru_cache(VERDICTS_MAX)(partial(self._problem, cas))
-
-    def _problem(self, client_cas: Sequence[x509.Certificate], chain: bytes) -> str:
+    def _problem(self, chain: bytes) -> str:
         try:
             certificate, *intermediates = x509.load_pem_x509_certificates(chain)
             names = names_of(certificate)
-            if any(map(self._pattern.fullmatch, names)) or descends(certificate, client_cas, intermediates):
+            if any(map(self._pattern.fullmatch, names)) or descends(certificate, self._client_cas, intermediates):
                 return ""
         except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
             return f"it cannot be parsed ({error})"
-        ca_remark = ", and it is not from a CA for clients" if client_cas else ""
+        ca_remark = ", and it is not from a CA for clients" if self._client_cas else ""
         return f"none of its names {names} is in tls.node_names {list(self._patterns)}{ca_remark}"
 
 
@@ -65,7 +58,10 @@ def enforce(context: ssl.SSLContext, check: Check) -> None:
     class Checked(ssl.SSLObject):
         def do_handshake(self) -> None:
             super().do_handshake()
-            problem = check(chain_in(self))
+            chain = chain_in(self)
+            if not chain and self.context.verify_mode is ssl.CERT_OPTIONAL:
+                return
+            problem = check(chain)
             if problem:
                 error = ssl.SSLCertVerificationError(problem)
                 error.verify_message = problem
@@ -86,15 +82,8 @@ def chain_in(session: ssl.SSLObject) -> bytes:
     """Return the peer's certificate in PEM, followed by the intermediate CAs that it has sent."""
     connection: Any = vars(session)["_sslobj"]  # The public method get_unverified_chain needs Python 3.13.
     chain = connection.get_unverified_chain() or ()
-    return "".join(certificate.public_bytes() for certificate in chain).encode()
-
-
-def parse(pem: bytes, file: Path) -> list[x509.Certificate]:
-    """Return the certificates in the contents of `file`. Raises CertificateError."""
-    try:
-        return x509.load_pem_x509_certificates(pem)
-    except (ValueError, x509.InvalidVersion) as error:
-        raise CertificateError(f"cannot read {file}: {error}") from error
+    # Python puts None in place of the certificate of a client that has sent none.
+    return "".join(certificate.public_bytes() for certificate in filter(None, chain)).encode()
 
 
 def descends(

@@ -22,7 +22,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Directory(_message.Message):
-    """Everything in this file requires feature level 10. See membership/DESIGN.md.
+    """See membership/DESIGN.md.
 
     The node directory. It is stored under the key `nodes` in the system group.
     """
@@ -57,7 +57,7 @@ class Directory(_message.Message):
 
     @_builtins.property
     def leader_zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The preferred zones for leaders, the most preferred one first. They require feature level 13."""
+        """The preferred zones for leaders, the most preferred one first."""
 
     def __init__(
         self,
@@ -266,21 +266,21 @@ class Notices(_message.Message):
     HAS_SLOW_DISK_FIELD_NUMBER: _builtins.int
     ROUND_TRIP_US_FIELD_NUMBER: _builtins.int
     MANUAL_TARGETS_FIELD_NUMBER: _builtins.int
+    HAS_LOST_FILES_FIELD_NUMBER: _builtins.int
     directory_version: _builtins.int
     """The version of the node directory that the node uses."""
     free_bytes: _builtins.int
     """The free disk space beyond the node's reserve."""
     is_slow: _builtins.bool
-    """True if the node is too slow to lead, or was recently. Releases before 0.5 neither send nor read this hint."""
+    """True if the node is too slow to lead, or was recently."""
     is_stopping: _builtins.bool
-    """True if the node is shutting down, and takes no leaderships. Releases before 0.6 neither send nor read this hint."""
+    """True if the node is shutting down, and takes no leaderships."""
     sync_us: _builtins.int
-    """Releases before 0.7 neither send nor read the remaining hints.
-
-    The typical time of the recent syncs of the node's log. Without any, it is 1, or 0 in releases 0.7 and 0.8.
-    """
+    """The typical time of the recent syncs of the node's log. Without any, it is 1."""
     has_slow_disk: _builtins.bool
     """True if the cause of `is_slow` is the node's disk, and not a lack of CPU."""
+    has_lost_files: _builtins.bool
+    """True if a start would not find all of the node's files. `free_bytes` is then 0, so that it receives no shards."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Notice]: ...
     @_builtins.property
@@ -289,11 +289,11 @@ class Notices(_message.Message):
 
     @_builtins.property
     def discards(self) -> _containers.RepeatedCompositeFieldContainer[Global___Discard]:
-        """The history that the node wants discarded because it needs the space. Nodes before 0.5 send none, and ignore it."""
+        """The history that the node wants discarded because it needs the space."""
 
     @_builtins.property
     def planned_splits(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedSplit]:
-        """The splits for which the node is preparing. Releases before 0.5 neither send nor read this hint."""
+        """The splits for which the node is preparing."""
 
     @_builtins.property
     def manual_transfers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -301,7 +301,7 @@ class Notices(_message.Message):
 
     @_builtins.property
     def space(self) -> Global___SpaceReport:
-        """Set while a copy of a store waits for disk space. Releases before 0.6 neither send nor read this hint."""
+        """Set while a copy of a store waits for disk space."""
 
     @_builtins.property
     def observations(self) -> Global___Observations: ...
@@ -331,10 +331,11 @@ class Notices(_message.Message):
         has_slow_disk: _builtins.bool = ...,
         round_trip_us: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         manual_targets: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        has_lost_files: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_sync_us", b"_sync_us", "observations", b"observations", "space", b"space", "sync_us", b"sync_us"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sync_us", b"_sync_us", "directory_version", b"directory_version", "discards", b"discards", "free_bytes", b"free_bytes", "has_slow_disk", b"has_slow_disk", "is_slow", b"is_slow", "is_stopping", b"is_stopping", "manual_targets", b"manual_targets", "manual_transfers", b"manual_transfers", "moves", b"moves", "observations", b"observations", "planned_splits", b"planned_splits", "replicas", b"replicas", "round_trip_us", b"round_trip_us", "space", b"space", "sync_us", b"sync_us"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sync_us", b"_sync_us", "directory_version", b"directory_version", "discards", b"discards", "free_bytes", b"free_bytes", "has_lost_files", b"has_lost_files", "has_slow_disk", b"has_slow_disk", "is_slow", b"is_slow", "is_stopping", b"is_stopping", "manual_targets", b"manual_targets", "manual_transfers", b"manual_transfers", "moves", b"moves", "observations", b"observations", "planned_splits", b"planned_splits", "replicas", b"replicas", "round_trip_us", b"round_trip_us", "space", b"space", "sync_us", b"sync_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__sync_us: _TypeAlias = _typing.Literal["sync_us"]  # noqa: Y015
     _WhichOneofArgType__sync_us: _TypeAlias = _typing.Literal["_sync_us", b"_sync_us"]  # noqa: Y015
@@ -528,7 +529,7 @@ class PlannedSplit(_message.Message):
     class _CopyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[PlannedSplit._Copy.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
         NO_COPY: PlannedSplit._Copy.ValueType  # 0
-        """The sender copies the keys after the split, as all releases before 0.7 do."""
+        """The sender copies the keys after the split."""
         COPYING: PlannedSplit._Copy.ValueType  # 1
         COPIED: PlannedSplit._Copy.ValueType  # 2
 
@@ -536,7 +537,7 @@ class PlannedSplit(_message.Message):
         """The progress of the sender's copy of the new shard's keys."""
 
     NO_COPY: PlannedSplit.Copy.ValueType  # 0
-    """The sender copies the keys after the split, as all releases before 0.7 do."""
+    """The sender copies the keys after the split."""
     COPYING: PlannedSplit.Copy.ValueType  # 1
     COPIED: PlannedSplit.Copy.ValueType  # 2
 
@@ -626,7 +627,7 @@ class Observations(_message.Message):
 
     @_builtins.property
     def silence_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The time that counts towards `placement.dead_after_ms`, for each node of `unreachable`. Nodes before 0.4 send none."""
+        """The time that counts towards `placement.dead_after_ms`, for each node of `unreachable`."""
 
     @_builtins.property
     def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -702,7 +703,7 @@ class Notice(_message.Message):
     class _EvidenceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Notice._Evidence.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
         UNKNOWN: Notice._Evidence.ValueType  # 0
-        """The node runs a release before 0.4."""
+        """No notice of the replica has arrived."""
         WITNESS: Notice._Evidence.ValueType  # 1
         UNCONFIRMED_COPY: Notice._Evidence.ValueType  # 2
 
@@ -710,7 +711,7 @@ class Notice(_message.Message):
         """Whether the replica's rows are independent evidence in a comparison. See consistency/DESIGN.md."""
 
     UNKNOWN: Notice.Evidence.ValueType  # 0
-    """The node runs a release before 0.4."""
+    """No notice of the replica has arrived."""
     WITNESS: Notice.Evidence.ValueType  # 1
     UNCONFIRMED_COPY: Notice.Evidence.ValueType  # 2
 
@@ -782,10 +783,7 @@ class Notice(_message.Message):
     leader_waits_for: _builtins.str
     """Set by a leader that delays its transfer to a preferred zone or a nearer voter: the reason, in words for an operator."""
     log_needed_from: _builtins.int
-    """Releases before 0.7 neither send nor read the following hints.
-
-    Set while the replica copies a snapshot or catches up after it: the slot after which the others keep their logs.
-    """
+    """Set while the replica copies a snapshot or catches up after it: the slot after which the others keep their logs."""
     snapshot_source: _builtins.int
     """The replica that is creating or sending a snapshot for this one, or 0. No other replica then offers one unasked."""
     supports_copies: _builtins.bool

@@ -259,7 +259,7 @@ Global___Nack: _TypeAlias = Nack  # noqa: Y015
 
 @_typing.final
 class Heartbeat(_message.Message):
-    """`unapplied` is a hint for the lag of followers (paxos/lag.py). Releases before 0.6 neither send nor read it."""
+    """`unapplied` is a hint for the lag of followers (paxos/lag.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -286,10 +286,9 @@ Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
 
 @_typing.final
 class HeartbeatAck(_message.Message):
-    """`is_behind` is a hint for leader transfers (paxos/lag.py). Releases before 0.5 neither send nor read it.
-    `is_syncing` is a hint for retransmissions (paxos/follower.py). Releases before 0.6 neither send nor read it.
-    `last_orphan` is a hint for deciding the slots of earlier leaders (paxos/leadership.py). Releases before 0.7 neither
-    send nor read it.
+    """`is_behind` is a hint for leader transfers (paxos/lag.py).
+    `is_syncing` is a hint for retransmissions (paxos/follower.py). It is always set, as release 0.9 expects.
+    `last_orphan` is a hint for deciding the slots of earlier leaders (paxos/leadership.py).
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -325,7 +324,7 @@ Global___HeartbeatAck: _TypeAlias = HeartbeatAck  # noqa: Y015
 
 @_typing.final
 class Fetch(_message.Message):
-    """With `is_pipelined`, the sender accepts several batches (driver/fetches.py). Releases before 0.6 respond with one."""
+    """`is_pipelined` is always true. Release 0.9 would otherwise respond with only one batch (driver/fetches.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -390,7 +389,7 @@ Global___TakeOver: _TypeAlias = TakeOver  # noqa: Y015
 
 @_typing.final
 class Probe(_message.Message):
-    """The next two messages are sent only in a group that has had a learner, which requires feature level 10."""
+    """The next two messages are sent only in a group that has had a learner."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -577,60 +576,6 @@ class ReadPoint(_message.Message):
 Global___ReadPoint: _TypeAlias = ReadPoint  # noqa: Y015
 
 @_typing.final
-class AskHighest(_message.Message):
-    """Nodes of feature level 9 send AskHighest for a quorum read. Newer nodes respond with a Highest that lists no group."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NONCE_FIELD_NUMBER: _builtins.int
-    GROUPS_FIELD_NUMBER: _builtins.int
-    nonce: _builtins.int
-    @_builtins.property
-    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    def __init__(
-        self,
-        *,
-        nonce: _builtins.int = ...,
-        groups: _abc.Iterable[_builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "nonce", b"nonce"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AskHighest: _TypeAlias = AskHighest  # noqa: Y015
-
-@_typing.final
-class Highest(_message.Message):
-    """`groups` and `slots` have the same length."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NONCE_FIELD_NUMBER: _builtins.int
-    GROUPS_FIELD_NUMBER: _builtins.int
-    SLOTS_FIELD_NUMBER: _builtins.int
-    nonce: _builtins.int
-    @_builtins.property
-    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    def __init__(
-        self,
-        *,
-        nonce: _builtins.int = ...,
-        groups: _abc.Iterable[_builtins.int] | None = ...,
-        slots: _abc.Iterable[_builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "nonce", b"nonce", "slots", b"slots"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Highest: _TypeAlias = Highest  # noqa: Y015
-
-@_typing.final
 class Beats(_message.Message):
     """The heartbeats of many groups, or their acknowledgements, in one message. All lists have the same length. The sender
     and the receiver each have the same replica id in all of these groups. The ballots are the leader's.
@@ -665,7 +610,7 @@ class Beats(_message.Message):
 
     @_builtins.property
     def is_syncing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
-        """For acknowledgements, the value of each group. It is empty before 0.6."""
+        """For acknowledgements, the value of each group."""
 
     @_builtins.property
     def unapplied(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -698,57 +643,6 @@ class Beats(_message.Message):
 Global___Beats: _TypeAlias = Beats  # noqa: Y015
 
 @_typing.final
-class Errand(_message.Message):
-    """The next two messages carry a step of two-phase commit and its reply. They are exchanged only with the release of
-    feature level 9. See peers/legacy.py.
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NONCE_FIELD_NUMBER: _builtins.int
-    COMMAND_FIELD_NUMBER: _builtins.int
-    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
-    nonce: _builtins.int
-    command: _builtins.bytes
-    timeout_ms: _builtins.int
-    def __init__(
-        self,
-        *,
-        nonce: _builtins.int = ...,
-        command: _builtins.bytes = ...,
-        timeout_ms: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "nonce", b"nonce", "timeout_ms", b"timeout_ms"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Errand: _TypeAlias = Errand  # noqa: Y015
-
-@_typing.final
-class ErrandDone(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NONCE_FIELD_NUMBER: _builtins.int
-    REPLY_FIELD_NUMBER: _builtins.int
-    nonce: _builtins.int
-    reply: _builtins.bytes
-    def __init__(
-        self,
-        *,
-        nonce: _builtins.int = ...,
-        reply: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nonce", b"nonce", "reply", b"reply"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ErrandDone: _TypeAlias = ErrandDone  # noqa: Y015
-
-@_typing.final
 class Message(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -775,12 +669,9 @@ class Message(_message.Message):
     ASK_READ_POINT_FIELD_NUMBER: _builtins.int
     READ_POINT_FIELD_NUMBER: _builtins.int
     BEATS_FIELD_NUMBER: _builtins.int
-    ERRAND_FIELD_NUMBER: _builtins.int
-    ERRAND_DONE_FIELD_NUMBER: _builtins.int
-    ASK_HIGHEST_FIELD_NUMBER: _builtins.int
-    HIGHEST_FIELD_NUMBER: _builtins.int
     PROBE_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
+    VOLATILE_VOTE_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     sender: _builtins.int
     receiver: _builtins.int
@@ -823,21 +714,15 @@ class Message(_message.Message):
     @_builtins.property
     def read_point(self) -> Global___ReadPoint: ...
     @_builtins.property
-    def beats(self) -> Global___Beats:
-        """It is used only with more than one shard, which requires feature level 7."""
-
-    @_builtins.property
-    def errand(self) -> Global___Errand: ...
-    @_builtins.property
-    def errand_done(self) -> Global___ErrandDone: ...
-    @_builtins.property
-    def ask_highest(self) -> Global___AskHighest: ...
-    @_builtins.property
-    def highest(self) -> Global___Highest: ...
+    def beats(self) -> Global___Beats: ...
     @_builtins.property
     def probe(self) -> Global___Probe: ...
     @_builtins.property
     def progress(self) -> Global___Progress: ...
+    @_builtins.property
+    def volatile_vote(self) -> Global___Accepted:
+        """The vote of a node that has lost files, which will not survive its process."""
+
     def __init__(
         self,
         *,
@@ -864,18 +749,15 @@ class Message(_message.Message):
         ask_read_point: Global___AskReadPoint | None = ...,
         read_point: Global___ReadPoint | None = ...,
         beats: Global___Beats | None = ...,
-        errand: Global___Errand | None = ...,
-        errand_done: Global___ErrandDone | None = ...,
-        ask_highest: Global___AskHighest | None = ...,
-        highest: Global___Highest | None = ...,
         probe: Global___Probe | None = ...,
         progress: Global___Progress | None = ...,
+        volatile_vote: Global___Accepted | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_highest", b"ask_highest", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "errand", b"errand", "errand_done", b"errand_done", "fetch", b"fetch", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "highest", b"highest", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "probe", b"probe", "progress", b"progress", "promise", b"promise", "read_point", b"read_point", "request_chunk", b"request_chunk", "take_over", b"take_over", "want_snapshot", b"want_snapshot"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "fetch", b"fetch", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "probe", b"probe", "progress", b"progress", "promise", b"promise", "read_point", b"read_point", "request_chunk", b"request_chunk", "take_over", b"take_over", "volatile_vote", b"volatile_vote", "want_snapshot", b"want_snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_highest", b"ask_highest", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "errand", b"errand", "errand_done", b"errand_done", "fetch", b"fetch", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "highest", b"highest", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "probe", b"probe", "progress", b"progress", "promise", b"promise", "read_point", b"read_point", "receiver", b"receiver", "request_chunk", b"request_chunk", "sender", b"sender", "take_over", b"take_over", "want_snapshot", b"want_snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "fetch", b"fetch", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "probe", b"probe", "progress", b"progress", "promise", b"promise", "read_point", b"read_point", "receiver", b"receiver", "request_chunk", b"request_chunk", "sender", b"sender", "take_over", b"take_over", "volatile_vote", b"volatile_vote", "want_snapshot", b"want_snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["pre_prepare", "pre_promise", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_ack", "fetch", "decided", "take_over", "want_snapshot", "offer_snapshot", "request_chunk", "chunk", "ask_read_point", "read_point", "beats", "errand", "errand_done", "ask_highest", "highest", "probe", "progress"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["pre_prepare", "pre_promise", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_ack", "fetch", "decided", "take_over", "want_snapshot", "offer_snapshot", "request_chunk", "chunk", "ask_read_point", "read_point", "beats", "probe", "progress", "volatile_vote"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
@@ -901,12 +783,12 @@ class Frame(_message.Message):
     sequence: _builtins.int
     """The durable position of the sender's log. Every frame with messages or a report includes it."""
     rejection: _builtins.str
-    """Why the node that accepted the connection does not use it. That node responds to the first Hello of a peer of
-    feature level 10 with its own Hello, with this field, or with both.
+    """Why the node that accepted the connection does not use it. That node responds to the first Hello with its own
+    Hello, with this field, or with both.
     """
     mark: _builtins.int
-    """The next two fields are sent in frames of their own, in both directions, and only to nodes that support feature
-    level 14. A mark has the bytes that its sender has counted on this connection so far. See peers/send_window.py.
+    """The next two fields are sent in frames of their own, in both directions. A mark has the bytes that its sender has
+    counted on this connection so far. See peers/send_window.py.
     """
     acknowledged: _builtins.int
     """The latest mark that the sender has received."""
@@ -920,12 +802,12 @@ class Frame(_message.Message):
 
     @_builtins.property
     def report(self) -> Global___Report:
-        """It is sent in a separate frame, which older releases ignore."""
+        """It is sent in a separate frame."""
 
     @_builtins.property
     def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___Request]:
-        """The remaining fields carry requests to shards, and are sent only to nodes that support feature level 10. The node
-        that opened the connection sends requests and cancellations. Responses return on the same connection.
+        """The remaining fields carry requests to shards. The node that opened the connection sends requests and
+        cancellations. Responses return on the same connection.
         """
 
     @_builtins.property
@@ -936,7 +818,7 @@ class Frame(_message.Message):
     def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___Response]: ...
     @_builtins.property
     def fragment(self) -> Global___Fragment:
-        """It is sent only to nodes that support feature level 13. The frame has no other field except `sequence`."""
+        """A frame with a fragment has no other field except `sequence`."""
 
     def __init__(
         self,
@@ -1262,8 +1144,8 @@ class AccessState(_message.Message):
     confirmed: _builtins.int
     """The version that the sender enforces, and would enforce after a restart."""
     epoch: _builtins.int
-    """The latest epoch of the system group that may have begun with the sender's vote. It is 0 before release 0.4, and
-    until the sender has opened its replicas.
+    """The latest epoch of the system group that may have begun with the sender's vote. It is 0 until the sender has
+    opened its replicas.
     """
     contact_age_ms: _builtins.int
     """The time since the sender last heard from a majority of the system group's voters itself, if it ever has."""
@@ -1521,7 +1403,7 @@ class Seen(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """The name of a founder, or NAME/ID for any other node, with the ID as 16 hexadecimal digits.
-    The prefix "~" marks a position that the sender has from another node's Hello. Older releases ignore it.
+    The prefix "~" marks a position that the sender has from another node's Hello.
     """
     sequence: _builtins.int
     def __init__(
@@ -1576,7 +1458,7 @@ class Hello(_message.Message):
     replica_address: _builtins.str
     http_address: _builtins.str
     feature_level: _builtins.int
-    """The highest feature level that this node supports. The release of level 4 omits this field and the next two."""
+    """The highest feature level that this node supports."""
     cluster_level: _builtins.int
     """The highest feature level of any group in the cluster, as far as this node knows."""
     asked_level: _builtins.int
@@ -1584,15 +1466,15 @@ class Hello(_message.Message):
     zone: _builtins.str
     """The zone in the node's configuration."""
     sends_reports: _builtins.bool
-    """True if the node sends and understands Report."""
+    """Always true. Release 0.9 would otherwise expect no Report from this node."""
     receiver: _builtins.str
     """The node that the sender intended to connect to. It is empty in a probe, which only exchanges Hellos, and in a
-    response. Older releases omit it.
+    response.
     """
     directory: _builtins.bytes
     """The newest stored version of the node directory that the sender knows, as a serialized Directory, if there is one."""
     joins: _builtins.bool
-    """True if the sender forms no cluster automatically, because `join` is set or it has found a running cluster."""
+    """True if the sender forms no cluster without `ostraka init`. Only release 0.9 reads it, and can leave it unset."""
     problem: _builtins.str
     """Set by a pending node: why it must not be admitted, if it knows a reason."""
     free_bytes: _builtins.int

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
-from ostraka._shared.waiting import until
+from ostraka._util.waiting import until
 from ostraka.errors import Status
 from ostraka.v1.access_pb2 import ACCESS_ON, Password
 from ostraka.v1.exchange_pb2 import Reply
@@ -168,7 +168,7 @@ class AccountService:
             why = "the password was sent over the network without TLS: connect with TLS, and choose another password"
             raise EtcdError(Status.FAILED_PRECONDITION, why)
         with translated_errors():
-            return await self._guard.passwords.hash(request.password, self._guard.source.feature_level)
+            return await self._guard.passwords.hash(request.password)
 
     async def _change(self, change: Change, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Record a change in the audit log, apply it, and wait until the cluster and this node enforce it.

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from ostraka._shared.waiting import until
+from ostraka._util.waiting import until
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.guard import client_caller

@@ -51,12 +51,12 @@ class AuthService:
         if client is None:
             raise Known.AUTHENTICATION_OFF.error()
 
-        # The password is first tried as a token. While access control is off, only an admin may log in, which it does
-        # to call AuthEnable.
+        # The password is first tried as a token. While access control is off, a login succeeds only for a caller who
+        # would be refused without it, and for an admin, who logs in to call AuthEnable.
         token = request.password
         bearer = client.with_token(token)
         is_known_to_be_off = source.policy.mode == ACCESS_OFF and source.rejection is None
-        if is_known_to_be_off and not bearer.is_admin:
+        if is_known_to_be_off and not (bearer.is_admin or client.needs_token):
             raise Known.AUTHENTICATION_OFF.error()
 
         if bearer.user is None:
@@ -76,7 +76,7 @@ class AuthService:
     def _record_failure(self, name: str, caller: ClientCaller) -> EtcdError:
         """Write the audit record of a failed login as the user `name`, and return its error."""
         policy = self._guard.source.policy
-        is_enforced = policy.mode == ACCESS_ON
+        is_enforced = policy.mode == ACCESS_ON or caller.needs_token
         # An unknown name is not logged, because the client may have swapped it with the password.
         user = caller.name or (name if name in policy.users else "")
         self._guard.audit.unauthenticated(caller.peer, AUTHENTICATE, _why(caller), enforced=is_enforced, user=user)

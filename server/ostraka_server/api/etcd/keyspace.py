@@ -10,8 +10,8 @@ from math import inf
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
-from ostraka._shared.waiting import Backoff, Retry
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import Backoff, Retry
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest

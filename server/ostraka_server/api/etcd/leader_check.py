@@ -9,7 +9,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, TypeAlias
 
-from ostraka.clock import Timer
+from ostraka._util.clock import Timer
 from ostraka_server.api.etcd.changes import LEADERLESS_S, outage_error
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain
 from math import inf
 
-from ostraka._shared.background import forget_cancellation
+from ostraka._util.background import forget_cancellation
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import PERMISSION_DENIED
 from ostraka.v1.exchange_pb2 import Command, Reply

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from ostraka.transport import HASH_RANGE, TRANSFER_LEADER
+from ostraka._transport import HASH_RANGE, TRANSFER_LEADER
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
 from ostraka.v1.cluster_pb2 import TransferLeaderRequest
 from ostraka.v1.common_pb2 import Reason

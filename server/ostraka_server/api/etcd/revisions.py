@@ -6,7 +6,7 @@ import asyncio
 from math import inf
 from typing import Final
 
-from ostraka._shared.background import Background
+from ostraka._util.background import Background
 from ostraka.v1 import common_pb2
 from ostraka_server.api.etcd.changes import ChangeReader
 from ostraka_server.api.etcd.errors import EtcdError

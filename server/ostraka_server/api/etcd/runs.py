@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterable
 from itertools import islice
 from typing import Any, TypeVar
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 
 ROWS_PER_ITERATION = 4096
 """The number of rows that one iteration of the event loop translates, sorts or merges. That takes up to 20 ms."""

@@ -1,8 +1,8 @@
 """etcd's Snapshot method. A child process creates an ordinary backup, and this node relays its requests and its output.
 
-The child (`ostraka/backup/streaming.py`) runs the SDK's `create_backup`, so there is one implementation of cuts, holds
+The child (`ostraka/backup/_streaming.py`) runs the SDK's `create_backup`, so there is one implementation of cuts, holds
 and confirmation, and its hashing and file I/O share neither the node's event loop nor its GIL. Its only connection is a
-socket pair (`ostraka/transport/relay.py`), so it needs no credentials, and works on a node without replicas.
+socket pair (`ostraka/_transport/relay.py`), so it needs no credentials, and works on a node without replicas.
 
 DESIGN.md has the invariants.
 """
@@ -21,9 +21,9 @@ from socket import socket, socketpair
 from subprocess import DEVNULL, PIPE, Popen
 from typing import Final, NamedTuple
 
-from ostraka._shared.background import Background, shielded
+from ostraka._transport import EXCHANGE, relay
+from ostraka._util.background import Background, shielded
 from ostraka.errors import Status
-from ostraka.transport import EXCHANGE, relay
 from ostraka.v1.backup_pb2 import HoldRequest
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError, from_reply
@@ -39,7 +39,7 @@ from ostraka_server.wire import etcd_pb2 as etcd
 DIRECTORY: Final = "backup.tmp"
 """The directory in the data directory that has the backup until it has been sent."""
 
-COMMAND: Final = (sys.executable, "-P", "-m", "ostraka.backup.streaming")
+COMMAND: Final = (sys.executable, "-P", "-m", "ostraka.backup._streaming")
 
 MARGIN_BYTES: Final = 64 << 20
 """A backup fails this far above the disk reserve, so that it never makes the node reject writes."""

@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from ostraka._shared.background import Background, shielded
-from ostraka._shared.waiting import Retry
+from ostraka._util.background import Background, ignore_outcome, shielded
+from ostraka._util.waiting import Retry
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.watch_pb2 import ChangesRequest
@@ -121,7 +121,17 @@ class Waiters:
         """
         read_own = etcd.RequestOp(request_range=etcd.RangeRequest(key=put.key))
         read_first = etcd.RequestOp(request_range=queue_of(name))
-        request = etcd.TxnRequest(success=[etcd.RequestOp(request_put=put), read_own, read_first])
+        write = etcd.RequestOp(request_put=put)
+
+        # A new key is first only if it is alone. Counting spares each replica from sorting the whole queue.
+        queue = read_first.request_range
+        count = etcd.RequestOp(
+            request_range=etcd.RangeRequest(key=queue.key, range_end=queue.range_end, count_only=True)
+        )
+        is_new = etcd.Compare(key=put.key, target=etcd.Compare.CREATE, create_revision=0)
+        request = etcd.TxnRequest(
+            compare=[is_new], success=[write, read_own, count], failure=[write, read_own, read_first]
+        )
         attempts = 0
 
         async def attempt(attempt_rpc: EtcdRpc) -> etcd.TxnResponse:
@@ -130,10 +140,10 @@ class Waiters:
             return whole(await self._kv.txn(request, attempt_rpc))
 
         response = await self.retry(attempt, rpc)
-        _, own_response, first_response = response.responses
+        _, own_response, queue_response = response.responses
         own = own_response.response_range.kvs[0]
-        first = first_response.response_range.kvs[0]
-        is_first = own.key == first.key
+        found = queue_response.response_range
+        is_first = found.count == 1 if response.succeeded else own.key == found.kvs[0].key
         # Each attempt may have written the key once, so a higher version shows that it existed before this RPC.
         return _Entry(response.header, own, is_first, was_owner=is_first and own.version > attempts)
 
@@ -159,6 +169,8 @@ class Waiters:
             keys = (predecessors[0].key, own.key)
             after = response.header.revision
             polls = [self._background.start(self._wait_for_delete(reader, key, after)) for key in keys]
+            for poll in polls:
+                ignore_outcome(poll)
             try:
                 await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
                 await asyncio.gather(*(poll for poll in polls if poll.done()))  # This raises the error of a poll.

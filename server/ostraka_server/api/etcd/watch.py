@@ -20,7 +20,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, TypeVar
 
-from ostraka._shared.background import forget_cancellation
+from ostraka._util.background import forget_cancellation
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.exchange_pb2 import Reply

@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import Final, Protocol
 
-from ostraka._shared.background import Background
+from ostraka._util.background import Background
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import Keyspace
 from ostraka_server.api.etcd.revisions import Revisions

@@ -9,7 +9,7 @@ from typing import Any, NoReturn, Protocol
 import grpc
 from google.protobuf.message import Message
 
-from ostraka.transport import DETAIL_KEY
+from ostraka._transport import DETAIL_KEY
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.unsent import ResponseBacklog

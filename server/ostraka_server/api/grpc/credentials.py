@@ -25,12 +25,19 @@ def credentials_with(context: Context, authorization: Sequence[str]) -> Credenti
     """Return the credentials of an RPC with these `authorization` values. TLS is examined only if it matters."""
     peer, is_loopback = _parse_peer(context.peer())
     if authorization and is_loopback:
-        return Credentials(authorization, is_private=True, peer=peer)
+        return Credentials(authorization, is_local=True, is_private=True, peer=peer)
 
     session = context.auth_context()
     has_tls = any(kind in (b"ssl", b"tls") for kind in session.get("transport_security_type", ()))
     names = [name.decode(errors="replace") for field in _NAME_PROPERTIES for name in session.get(field, ())]
-    return Credentials(authorization, names, is_private=has_tls or is_loopback, peer=peer)
+    return Credentials(
+        authorization,
+        names,
+        has_certificate=any(session.get("x509_pem_cert", ())),
+        is_local=is_loopback,
+        is_private=has_tls or is_loopback,
+        peer=peer,
+    )
 
 
 def chain_of(context: Context) -> bytes:

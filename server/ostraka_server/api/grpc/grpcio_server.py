@@ -10,14 +10,14 @@ import grpc
 from grpc_channelz.v1.channelz import ChannelzServicer
 from grpc_channelz.v1.channelz_pb2 import GetServerSocketsRequest, GetServersRequest
 
-from ostraka.clock import Clock, SystemWallClock
-from ostraka.tls import GrpcCredentials, Pem
+from ostraka._util.clock import Clock, SystemWallClock
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.grpc.interceptor import Interceptor
 from ostraka_server.api.grpc.metered_stream import MeteredStreams
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, RpcPolicy
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
+from ostraka_server.tls.grpcio_credentials import GrpcCredentials, Pem
 
 COUNT_INTERVAL_S = 5.0
 """The shortest time between two counts. A count takes time in proportion to the number of connections."""

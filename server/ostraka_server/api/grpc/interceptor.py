@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, cast
 import grpc
 from google.protobuf.message import DecodeError
 
-from ostraka.clock import Clock, next_turn
+from ostraka._util.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.access.guard import ClientCaller, Credentials, Guard
 from ostraka_server.api.capacity import LongRpcs, is_request

@@ -11,7 +11,7 @@ from typing import Protocol
 
 import grpc
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.load_pb2 import LoadReportRequest
 from ostraka_server.api.grpc.context import Context
 

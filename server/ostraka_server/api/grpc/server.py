@@ -9,9 +9,9 @@ from typing import Protocol
 
 import grpc
 
-from ostraka.clock import BootClock, Clock
+from ostraka._util.clock import BootClock, Clock
 from ostraka_server.access.guard import Guard
-from ostraka_server.api import AddressMissing, PortTaken
+from ostraka_server.api import PortTaken
 from ostraka_server.api.capacity import ConnectionQuota, LongRpcs
 from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.server import BuiltinServer
@@ -127,11 +127,11 @@ def listen(
 
 
 def check_address(address: Address, setting: str) -> None:
-    """Raise AddressMissing, whose message names `setting`, unless the host resolves to an address of this machine."""
+    """Raise PortTaken, whose message names `setting`, unless the host resolves to an address of this machine."""
     try:
         _own_addresses(address)
     except OSError as error:
-        raise AddressMissing(
+        raise PortTaken(
             f"cannot listen on {address}, because it is not an address of this machine ({error.strerror}): start the "
             f"node again when the network is up, or set {setting}"
         ) from error

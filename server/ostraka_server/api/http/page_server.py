@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import h11
 
-from ostraka.clock import Clock, interruptible
+from ostraka._util.clock import Clock, interruptible
 from ostraka_server.api.http.server import (
     Exchange,
     Headers,

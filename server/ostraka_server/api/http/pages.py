@@ -1,9 +1,9 @@
-"""The HTTP endpoints /metrics, /healthz and /readyz, and the parts that the pages for browsers share."""
+"""The HTTP endpoints /healthz and /readyz, and the parts that the pages for browsers share."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
 from importlib.resources import files
@@ -30,20 +30,9 @@ _STATUSES: Final[Mapping[int, HTTPStatus]] = {
 }
 
 
-def pages(metrics: Callable[[], Awaitable[bytes]], problems: Callable[[], Sequence[str]]) -> dict[str, Handler]:
-    """Return the HTTP handlers for /metrics, /healthz and /readyz, by path.
-
-    `metrics` returns Prometheus text, and `problems` returns the reasons why the node is not ready.
-    """
-
-    async def metrics_page() -> Page:
-        return Page(HTTPStatus.OK, PROMETHEUS_TEXT, await metrics())
-
-    return {
-        "/metrics": metrics_page,
-        "/healthz": healthy,
-        "/readyz": lambda: readiness(problems()),
-    }
+def probes(problems: Callable[[], Sequence[str]]) -> dict[str, Handler]:
+    """Return the handlers of /healthz and /readyz by path. `problems` returns the reasons why the node is not ready."""
+    return {"/healthz": healthy, "/readyz": lambda: readiness(problems())}
 
 
 def healthy() -> Page:
@@ -71,6 +60,8 @@ def error_page(exchange: Exchange, rejection: Reply) -> Page:
     if status is HTTPStatus.UNAUTHORIZED and is_from_page(exchange):
         # After a 401, a browser discards the password that it has sent to a proxy, and prompts for it again.
         return json_page(HTTPStatus.FORBIDDEN, {"error": rejection.error.message, "needs_token": True})
+    if status is HTTPStatus.FORBIDDEN and is_from_page(exchange):
+        return json_page(status, {"error": rejection.error.message, "needs_permission": True})
     return json_page(status, {"error": rejection.error.message})
 
 
@@ -84,6 +75,14 @@ def static_file(name: str) -> Callable[[], Page]:
     content_type = _CONTENT_TYPES[name.rpartition(".")[2]]
     content = (files(__package__) / "static" / name).read_bytes()
     return partial(Page, HTTPStatus.OK, f"{content_type}; charset=utf-8", content)
+
+
+def html_page(name: str, *, has_data_browser: bool) -> Callable[[], Page]:
+    """Return the handler of a page in `static/`, without the links to the data browser if that is off."""
+    page = static_file(name)()
+    if not has_data_browser:
+        page = page._replace(body=page.body.replace(b'id="data-links"', b'id="data-links" hidden'))
+    return lambda: page
 
 
 def caller_of(exchange: Exchange, guard: Guard) -> ClientCaller:

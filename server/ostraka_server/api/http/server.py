@@ -20,10 +20,10 @@ from urllib.parse import parse_qs
 
 import h11
 
-from ostraka._shared.background import forget_cancellation
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock, next_turn, time_limit
-from ostraka.tls import MadeOfFiles
+from ostraka._transport.tls import MadeOfFiles
+from ostraka._util.background import forget_cancellation
+from ostraka._util.clock import Clock, next_turn, time_limit
+from ostraka._util.waiting import within
 from ostraka_server.access.guard import Credentials
 from ostraka_server.api import PortTaken
 from ostraka_server.api.capacity import ConnectionQuota
@@ -97,6 +97,8 @@ class Peer:
 
     address: str
     certificate_names: Sequence[str]
+    has_certificate: bool
+    is_local: bool
     is_private: bool
     """Whether the connection uses TLS or comes from a loopback address."""
     rejection: str = ""
@@ -104,7 +106,14 @@ class Peer:
 
     def credentials(self, authorization: Sequence[str]) -> Credentials:
         """Return the credentials of a request from this client that has these Authorization values."""
-        return Credentials(authorization, self.certificate_names, is_private=self.is_private, peer=self.address)
+        return Credentials(
+            authorization,
+            self.certificate_names,
+            has_certificate=self.has_certificate,
+            is_local=self.is_local,
+            is_private=self.is_private,
+            peer=self.address,
+        )
 
 
 class Application(Protocol):
@@ -158,11 +167,18 @@ class HttpServer:
         """Describe the client of a connection, given its transport's `get_extra_info`."""
         host, port, *_ = extra_info("peername") or ("", 0)
         host = host.removeprefix("::ffff:")  # This is how an IPv4 client of a wildcard address appears.
-        names = sorted(names_in(extra_info("peercert") or {}))
+        certificate = extra_info("peercert") or {}
         session = extra_info("ssl_object")
         rejection = "" if self.check_client is None else self.check_client(chain_in(session))
-        is_private = session is not None or is_loopback(host)
-        return Peer(str(Address(host, port)), names, is_private, rejection)
+        is_local = is_loopback(host)
+        return Peer(
+            str(Address(host, port)),
+            sorted(names_in(certificate)),
+            has_certificate=bool(certificate),
+            is_local=is_local,
+            is_private=is_local or session is not None,
+            rejection=rejection,
+        )
 
     async def serve(self, exchange: Exchange) -> None:
         """Check a request, and run the application as its client. Raises HttpError before the response has started."""

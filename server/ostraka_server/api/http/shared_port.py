@@ -12,8 +12,8 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, Protocol
 
-from ostraka._shared.background import forget_cancellation
-from ostraka.clock import Clock, interruptible, next_turn
+from ostraka._util.background import forget_cancellation
+from ostraka._util.clock import Clock, interruptible, next_turn
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.http.server import (
     HEADER_BYTES_MAX,

@@ -8,14 +8,14 @@ from heapq import nlargest
 from http import HTTPStatus
 from typing import Final
 
-from ostraka._shared.top import top_document
-from ostraka.transport import STATUS
+from ostraka._protocol.top import top_document
+from ostraka._transport import STATUS
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka.v1.top_pb2 import TopRequest
 from ostraka_server.access.guard import ClientCaller, Guard
 from ostraka_server.activity.records import printable
 from ostraka_server.api.http.page_server import Handler, Restricted
-from ostraka_server.api.http.pages import access_of, caller_of, error_page, json_page, static_file
+from ostraka_server.api.http.pages import access_of, caller_of, error_page, html_page, json_page, static_file
 from ostraka_server.api.http.server import Exchange, Page
 from ostraka_server.events.kinds import redact
 from ostraka_server.events.log import NoStore
@@ -60,13 +60,12 @@ def status_page(
         overview, load = await asyncio.gather(document(), _load(top, caller))
         return json_page(HTTPStatus.OK, overview | load | {"access": access, "events": _events(recorder(), caller)})
 
-    serve_home = static_file("status.html")
-    home = serve_home()
-    if has_data_browser:  # A user who may read keys but not the status needs the links too.
-        home = home._replace(body=home.body.replace(b"<nav hidden", b"<nav"))
-
     files = {f"/{name}": static_file(name) for name in _FILES}
-    return {"/": lambda: home, **files, "/status.json": Restricted(status_json)}
+    return {
+        "/": html_page("status.html", has_data_browser=has_data_browser),
+        **files,
+        "/status.json": Restricted(status_json),
+    }
 
 
 async def _load(top: ClusterTop | None, caller: ClientCaller) -> dict[str, object]:

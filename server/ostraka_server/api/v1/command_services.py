@@ -10,9 +10,9 @@ from collections.abc import AsyncIterable, AsyncIterator
 from random import Random
 from typing import TypeVar
 
-from ostraka._feed.cursor import check_same_cluster
-from ostraka._shared.key_ranges import SMALLEST_KEY
-from ostraka.clock import Clock
+from ostraka._protocol.feed.cursor import check_same_cluster
+from ostraka._protocol.key_ranges import SMALLEST_KEY
+from ostraka._util.clock import Clock
 from ostraka.errors import Compacted
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lease_pb2 as lease
@@ -80,7 +80,7 @@ class KvService(_LeasingService, KVServicer):
         # A position is valid only in the cluster that has returned it. A cheap read finds this cluster's id.
         cluster = request.position.cluster
         if cluster:
-            request.position.cluster = 0  # This field must not reach the nodes of older releases.
+            request.position.cluster = 0  # The ID is checked here, so the shards need not receive it.
             probe = kv.RangeRequest(key=request.key, count_only=True, without_count=True, strength=SERIALIZABLE)
             probed = await self._execute(context, Command(range=probe))
             try:

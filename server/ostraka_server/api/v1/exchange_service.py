@@ -27,9 +27,9 @@ from typing import Any, NamedTuple
 
 import grpc
 
-from ostraka._shared.priorities import contains_urgent
-from ostraka.clock import Clock
-from ostraka.transport import frames_pb2 as frames
+from ostraka._protocol.priorities import contains_urgent
+from ostraka._transport import frames_pb2 as frames
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.api.grpc.context import Context, abort, backlog_of
 from ostraka_server.api.grpc.interceptor import Malformed, lenient

@@ -13,19 +13,22 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from ostraka._shared.background import ignore_outcome
-from ostraka.clock import Clock, interruptible
+from ostraka._util.background import ignore_outcome
+from ostraka._util.clock import Clock, interruptible
 from ostraka.v1 import queue_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import RenewRequest
+from ostraka.v1.lock_pb2 import FencedRequest
 from ostraka.v1.queue_pb2_grpc import QueueServicer
 from ostraka_server.access.guard import client_caller
+from ostraka_server.access.permissions import needs_of
 from ostraka_server.access.queues import to_consume, to_produce
 from ostraka_server.access.rights import Need
 from ostraka_server.api.grpc.context import Context, abort, seconds_left, timeout_s
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.commands.table import FENCED
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.leases import LeaseRouter
 from ostraka_server.queues import messages
@@ -33,7 +36,7 @@ from ostraka_server.queues.accounting import QueueRequest
 from ostraka_server.queues.queues import Queues
 
 if TYPE_CHECKING:
-    from ostraka.recipes.queue.keys import Keys
+    from ostraka._protocol.queue_keys import Keys
 
 ACK_DELAY_S_MAX: Final = 0.05
 """The time for which an acknowledgement waits for the claim of the next job."""
@@ -70,13 +73,24 @@ class QueueService(QueueServicer):
 
     @_aborting
     async def Put(self, request: pb.PutJobRequest, context: Context) -> pb.PutJobResponse:
+        return await self._put(request, fences=None)
+
+    @_aborting
+    async def PutFenced(self, request: pb.PutFencedJobRequest, context: Context) -> pb.PutJobResponse:
+        request.put.seen_time = request.seen_time
+        return await self._put(request.put, messages.fences_of(request))
+
+    async def _put(self, request: pb.PutJobRequest, fences: FencedRequest | None) -> pb.PutJobResponse:
         keys = messages.keys_of(request.queue)
         job = messages.job_of(request)
         caller = client_caller()
         needs = to_produce(request.queue, caller.rights) if caller is not None and caller.is_checked else ()
+        if fences is not None:
+            needs = [*needs, *filter(None, needs_of(FENCED, fences))]
         with QueueRequest(self._observer, "put_job", keys, request) as observed:
-            self._admit("put of a job", keys, needs, request)
-            response = await self._queues.put(job)
+            self._admit("put of a job", needs, request)
+            await self._queues.order_after(request.seen_time)
+            response = await self._queues.put(job, fences)
             observed.succeed(response, [response.id] if response.is_new else [])
         response.header.MergeFrom(self._queues.header(keys))
         return response
@@ -87,13 +101,13 @@ class QueueService(QueueServicer):
 
     @_aborting
     async def Renew(self, request: pb.RenewJobRequest, context: Context) -> pb.RenewJobResponse:
-        receipt, keys = messages.parse_receipt(request.receipt)
+        receipt, _ = messages.parse_receipt(request.receipt)
 
         # Unlike `_admit`, this charges nothing, because the command below counts toward the caller's limits.
         caller = client_caller()
         if caller is not None:
             _raise_if_rejected(caller.recheck_needs("renewal of a job", to_consume(receipt.queue)))
-        self._queues.check_available(keys)
+        self._queues.check_available()
 
         renew = RenewRequest(key=messages.claim_key(receipt), leases=[receipt.lease])
         response = (await self._execute(Command(renew=renew), context)).renew
@@ -108,8 +122,9 @@ class QueueService(QueueServicer):
             raise RequestFailed(errors.invalid("next.wait_ms must be 0: call Take to wait for a job"))
 
         with QueueRequest(self._observer, "acknowledge_job", keys, request) as observed:
-            self._admit("acknowledgement of a job", keys, to_consume(receipt.queue), request)
+            self._admit("acknowledgement of a job", to_consume(receipt.queue), request)
             observed.is_command = bool(request.operations)
+            await self._queues.order_after(request.seen_time)
             response, next_jobs = await self._acknowledge_and_take(request, receipt, keys, context)
             observed.succeed(response, [keys.entry(receipt.key).id] if response.acknowledged else [])
 
@@ -159,7 +174,8 @@ class QueueService(QueueServicer):
         receipt, keys = messages.parse_receipt(request.receipt)
         ending = messages.ending_of(request)
         with QueueRequest(self._observer, "release_job", keys, request) as observed:
-            self._admit("release of a job", keys, to_consume(receipt.queue), request)
+            self._admit("release of a job", to_consume(receipt.queue), request)
+            await self._queues.order_after(request.seen_time)
             response = await self._queues.release(receipt, keys, ending)
             observed.succeed(response, [keys.entry(receipt.key).id] if response.released else [])
         response.header.MergeFrom(self._queues.header(keys))
@@ -170,7 +186,7 @@ class QueueService(QueueServicer):
         if not request.take.id:
             raise RequestFailed(errors.invalid("take.id is 0: only a take that has an id can be withdrawn"))
         with QueueRequest(self._observer, "release_job", keys, request) as observed:
-            self._admit("withdrawal of a take", keys, to_consume(request.take.queue), request)
+            self._admit("withdrawal of a take", to_consume(request.take.queue), request)
             response = await self._queues.withdraw(request.take, keys, current_caller().actor)
             observed.succeed(response, [None] if response.released else [])  # The ids of its jobs are unknown.
         response.header.MergeFrom(self._queues.header(keys))
@@ -184,7 +200,9 @@ class QueueService(QueueServicer):
 
         command = self._queues.acknowledging(receipt, keys)
         command.txn.then.extend(request.operations)
+        command.seen_time = request.seen_time
         txn = (await self._execute(command, context)).txn  # It runs as the caller, whose permissions are checked.
+        await self._queues.order_after(txn.header.time)
         responses = txn.responses[-len(request.operations) :]  # The earlier ones belong to the acknowledgement.
         return pb.AcknowledgeJobResponse(header=txn.header, acknowledged=txn.succeeded, responses=responses)
 
@@ -201,7 +219,7 @@ class QueueService(QueueServicer):
         self, request: pb.TakeJobsRequest, keys: Keys, context: Context, on_claim: Callable[[], object]
     ) -> pb.TakeJobsResponse:
         needs = to_consume(request.queue)
-        self._admit("take of a job", keys, needs, request)
+        self._admit("take of a job", needs, request)
 
         caller = client_caller()
         if caller is None:
@@ -224,12 +242,12 @@ class QueueService(QueueServicer):
         response.header.MergeFrom(self._queues.header(keys))
         return response
 
-    def _admit(self, operation: str, keys: Keys, needs: Sequence[Need], request: Message) -> None:
+    def _admit(self, operation: str, needs: Sequence[Need], request: Message) -> None:
         """Count a request toward the caller's limits. Raises RequestFailed if it is denied or cannot be served."""
         caller = client_caller()
         if caller is not None:
             _raise_if_rejected(caller.admit_needs(operation, needs, request))
-        self._queues.check_available(keys)
+        self._queues.check_available()
 
     async def _execute(self, command: Command, context: Context) -> Reply:
         reply = await self._leases.execute(command, seconds_left(context))

@@ -11,7 +11,7 @@ import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1 import exchange_pb2, kv_pb2, lease_pb2, lock_pb2, queue_pb2, reservation_pb2, session_pb2, watch_pb2
 from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka.v1.lease_pb2_grpc import add_LeaseServicer_to_server

@@ -15,12 +15,13 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import NamedTuple
 
-from ostraka._feed.cursor import Cursor
-from ostraka._feed.feed import Batch, Feed, InitialPage
-from ostraka._shared.background import Background
-from ostraka._shared.waiting import Backoff, Retry
-from ostraka.clock import Clock, next_turn
+from ostraka._protocol.feed.cursor import Cursor
+from ostraka._protocol.feed.feed import Batch, Feed, InitialPage
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock, next_turn
+from ostraka._util.waiting import Backoff, Retry
 from ostraka.errors import OstrakaError, from_wire
+from ostraka.v1.common_pb2 import Position
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, WatchRequest, WatchResponse
 from ostraka.v1.watch_pb2_grpc import WatchServicer
@@ -31,6 +32,7 @@ from ostraka_server.calls.conditions import is_temporary, is_transient
 from ostraka_server.calls.unsent import ResponseBacklog
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
+from ostraka_server.coordination.snapshots import PARTS_MAX
 from ostraka_server.gateway.feeds.inbox import Inbox
 from ostraka_server.gateway.feeds.subscription import Changes, FeedSubscription
 from ostraka_server.gateway.gateway import Gateway
@@ -52,7 +54,7 @@ class WatchService(WatchServicer):
         self._clock = clock
 
     async def Watch(self, request: WatchRequest, context: Context) -> AsyncIterator[WatchResponse]:
-        if max(len(request.after.parts), len(request.until.parts)) > SHARDS_MAX:  # Each part costs a task.
+        if _is_too_long(request.after) or _is_too_long(request.until):
             why = f"the position has more parts than a cluster can have shards ({SHARDS_MAX})"
             await abort(context, errors.invalid(f"{why}: use one that a watch or a read has returned").error)
 
@@ -89,7 +91,7 @@ class WatchService(WatchServicer):
                 taken_bytes = source.queued_bytes
                 for batch in feed.take():
                     if isinstance(batch, Batch):
-                        cursor = cursor.advanced(batch.start, batch.end, batch.through)
+                        cursor = cursor.advanced(batch.start, batch.end, batch.through, batch.late)
                     async for response in _responses(batch, cursor, self._limits.range_response_bytes_max):
                         await abort_if_denied()
                         yield response
@@ -313,3 +315,8 @@ async def _responses(batch: Batch | InitialPage, cursor: Cursor, bytes_max: int)
             await next_turn()
     response.position.CopyFrom(cursor.wire())
     yield response
+
+
+def _is_too_long(position: Position) -> bool:
+    """Return whether a position has more parts than any snapshot. Each part costs a watch a task."""
+    return len(position.parts) > PARTS_MAX or sum(not part.same_shard for part in position.parts) > SHARDS_MAX

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.kv_pb2 import TxnResponse
@@ -28,7 +29,6 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import (
     is_caused_by_value,
     is_claimed,
-    is_not_upgraded,
     is_out_of_bounds,
     is_reserved,
     is_too_large,
@@ -39,7 +39,6 @@ from ostraka_server.coordination.scatter import Slice, fan_out
 from ostraka_server.coordination.txn.plan import ANCHOR, TxnPlan, as_reply, as_transaction
 from ostraka_server.coordination.txn.run import RetryReason, Run, retry_reason_or_error
 from ostraka_server.gateway.shard_client import ShardClient
-from ostraka_server.levels import Level
 from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
 
 NARROW_MAX = 3
@@ -67,23 +66,20 @@ class AttemptRun(Run):
         attempt: Attempt,
         *,
         waits: bool,
-        has_priorities: bool,
         conflict_at: bytes = b"",
         on_staged: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up one attempt to commit a cross-shard transaction with two-phase commit.
 
-        If `waits` is set, the attempt waits for conflicting transactions instead of aborting. `has_priorities` says
-        whether the shards are expected to resolve such waits by priority. `conflict_at` is that of an earlier attempt.
-        `on_staged` is called when all parts are staged, before the commit is sent.
+        If `waits` is set, the attempt waits for conflicting transactions instead of aborting, and must have a priority.
+        `conflict_at` is that of an earlier attempt. `on_staged` is called when all parts are staged, before the commit
+        is sent.
         """
         super().__init__(shards, call, attempt, plan.slices, plan.participants)
         self._plan = plan
         self._waits = waits
         self._earlier_conflict_at = conflict_at
         self._on_staged = on_staged
-        self.has_priorities = has_priorities
-        """Becomes false if a shard has not been upgraded far enough for priorities, or for `Attempt.is_read`."""
         self._holds_nothing = False
         """Whether the attempt has sent nothing but a single stage that waits, and so has no claims yet."""
         self.conflict_at = b""
@@ -99,6 +95,8 @@ class AttemptRun(Run):
         """
         self.guesses: Sequence[bool] = plan.guesses
         """The outcomes that the next attempt assumes for the compares. They select the branches to stage."""
+        self.fenced_commit: CommitResponse | None = None
+        """The commit of a fenced write whose fences were valid, as the anchor has returned it."""
 
     async def _stage_and_commit(self) -> Reply | RetryReason:
         # In the first phase, every shard except the anchor checks its compares and claims its keys.
@@ -151,10 +149,6 @@ class AttemptRun(Run):
         participants = self._plan.participants
         if not self._waits:  # An attempt that never waits cannot deadlock, so it needs no order.
             return [participants]
-        if not self.attempt.priority_ms:
-            # The shards lack priorities, so a fixed order prevents deadlocks. It is descending, because the anchor has
-            # the lowest key and comes last.
-            return [[index] for index in reversed(participants)]
 
         # An attempt that has no claims yet may wait for an older one. If the users of a key begin with its shard, they
         # therefore form a queue, instead of aborting each other.
@@ -191,14 +185,14 @@ class AttemptRun(Run):
         assert bounds is not None, "a participating shard's part of a transaction must have keys"
         start, end = bounds.start, bounds.end or b""
         request = StageRequest(attempt=self.attempt, part=part, waits=self._waits, start=start, end=end)
-        request.holds_nothing = self._holds_nothing and self.has_priorities
+        request.holds_nothing = self._holds_nothing
 
         # The part is recorded before it is sent, so that it is also aborted if the call ends before the response.
         deletes_range = any(operation.delete.range_end for operation in part.operations)
         self.staged[index] = Staged(start=start, end=end, many=deletes_range)
         reply = await self._send_part(index, Command(stage=request))
         if not reply.HasField("stage"):
-            return await self._handle_stage_error(index, request, reply)
+            return await self._handle_stage_error(index, reply)
 
         response = reply.stage
         if not response.slot:  # A compare has contradicted its guess, so the shard has claimed nothing.
@@ -217,7 +211,7 @@ class AttemptRun(Run):
             self._rejection = Reply(error=Error(code=failure.code, message=failure.message, detail=failure.detail))
         return None
 
-    async def _handle_stage_error(self, index: int, request: StageRequest, reply: Reply) -> Reply | RetryReason | None:
+    async def _handle_stage_error(self, index: int, reply: Reply) -> Reply | RetryReason | None:
         """Return the result of `_stage` for a part whose request has failed.
 
         If the error may come from a wrongly guessed branch, this saves it in `_rejection`, removes the part's
@@ -225,11 +219,6 @@ class AttemptRun(Run):
         """
         if reply.error.detail.surely_not_done:
             del self.staged[index]
-
-        uses_newer_fields = request.holds_nothing or self.attempt.priority_ms or self.attempt.is_read
-        if is_not_upgraded(reply) and uses_newer_fields:
-            self.has_priorities = False
-            return RetryReason.MOVED
 
         if is_claimed(reply):
             self.conflict_at = max(self.conflict_at, self._slices[index].start)
@@ -244,8 +233,8 @@ class AttemptRun(Run):
         if not may_be_in_wrong_branch:
             return failure
 
-        # The leader has rejected the part without executing it, as for a quota, or the shard's feature level is too low
-        # to stage a failed part. The error counts only if the guessed branch is the real one, which the compares show.
+        # The leader has rejected the part without executing it, as for a quota. The error counts only if the guessed
+        # branch is the real one, which the compares show.
         self._rejection = self._rejection or failure
         del part.operations[:]
         if index not in self._plan.participants:  # The shard has none of the compares.
@@ -276,8 +265,6 @@ class AttemptRun(Run):
         """
         if not self._call.parsed.client or rejection.error.detail.never_done:
             return False
-        if self._shards.local.feature_level(self.attempt.group) < Level.SAVED_FAILURES:
-            return is_out_of_bounds(rejection)
         return is_caused_by_value(rejection)
 
     async def _save_rejection(self, rejection: Reply) -> Reply | RetryReason:
@@ -329,6 +316,8 @@ class AttemptRun(Run):
                 reply.commit.others.CopyFrom(others)
             # The session may have returned the commit of an earlier attempt. This one must then be aborted.
             self.committed = is_write and reply.commit.attempt == self.attempt
+            if self.committed:
+                self._record_commit(self.staged.values(), reply.commit)
             return await self._reply(reply.commit)
         if reply.HasField("stage"):  # One of the anchor's compares has contradicted its guess.
             return self._guess_again(ANCHOR, reply.stage)
@@ -377,6 +366,9 @@ class AttemptRun(Run):
         if commit.attempt != self.attempt:  # That attempt may have had other guesses and other shards.
             slices = [Slice(part.start, part.end) for part in others.parts]
             plan = TxnPlan(as_transaction(command), others.guesses, slices)
+
+        if self._call.spec is FENCED and plan.guesses[0]:
+            self.fenced_commit = deepcopy(commit)  # Merging changes the responses.
 
         response = TxnResponse(header=commit.header)
         plan.merge([commit.responses, *(part.responses for part in others.parts[1:])], response)

@@ -53,8 +53,7 @@ class BatchRun(Run):
         self.committed = reply.commit.attempt == self.attempt
         if self.committed:
             # The parts are in the order of `request.staged`, which is that of `self.staged`.
-            staged = committed_parts(request, committed_members(reply.commit))
-            self.staged = dict(zip(self.staged, staged, strict=True))
+            self._record_commit(committed_parts(request, committed_members(reply.commit)), reply.commit)
         return await self._reply(reply.commit)
 
     async def _stage(self, index: int) -> bool:

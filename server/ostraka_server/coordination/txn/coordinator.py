@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from ostraka._shared.waiting import Backoff
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import Backoff
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest
 from ostraka.v1.transaction_pb2 import Attempt
@@ -26,6 +26,7 @@ from ostraka_server.coordination.scatter import CallTasks, split
 from ostraka_server.coordination.txn.attempt import AttemptRun, is_wide
 from ostraka_server.coordination.txn.batch import BatchRun
 from ostraka_server.coordination.txn.batch_plan import BatchPlan
+from ostraka_server.coordination.txn.fenced_revision import reply_with_home_revision
 from ostraka_server.coordination.txn.outages import Outages
 from ostraka_server.coordination.txn.plan import TxnPlan, as_transaction, cross_shard_problem
 from ostraka_server.coordination.txn.resolver import TxnResolver, UnfinishedTransaction
@@ -33,7 +34,6 @@ from ostraka_server.coordination.txn.run import RetryReason, Run
 from ostraka_server.coordination.txn.shared_reads import SharedReads
 from ostraka_server.gateway.routing import Shard
 from ostraka_server.gateway.shard_client import ShardClient
-from ostraka_server.levels import Level
 from ostraka_server.machine.txn.staging import name_of
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.shard.group import Group
@@ -75,8 +75,6 @@ class _Retries:
     wrong_guesses: int = 0
     waits: bool = False
     """Whether the next attempt waits for claims instead of aborting."""
-    has_priorities: bool = True
-    """False once a shard has turned out to lack the feature level for priorities."""
     began_ms: int = 0
     """The Unix time of the first attempt, or 0 before it."""
     conflict_at: bytes = b""
@@ -88,16 +86,12 @@ class _Retries:
         """Give the next attempt a priority if it needs one, which also sets `waits`. Mark it if it is a read."""
         # An older transaction has the higher priority. It keeps its age in all attempts, so it cannot starve.
         self.began_ms = self.began_ms or max(1, anchor.wall.unix_ms())
-        if anchor.machine.level < Level.TXN_PRIORITIES:
-            self.has_priorities = False
-        if not self.has_priorities:
-            return
 
         # A wide read nearly always meets a writer, so an attempt that does not wait would be wasted.
         if self.waits or (call.is_read and is_wide(plan)):
             attempt.priority_ms = self.began_ms
             self.waits = True
-        attempt.is_read = call.is_read and anchor.machine.level >= Level.RELEASE_0_5
+        attempt.is_read = call.is_read
 
 
 class Coordinator:
@@ -187,7 +181,14 @@ class Coordinator:
             rejection = await self._grant_lease(call)
             if rejection is not None:
                 return rejection
-            return await self._retry_until_done(call)
+            reply = await self._retry_until_done(call)
+
+            run = self._latest_runs.get(call)
+            if isinstance(run, AttemptRun) and run.fenced_commit is not None:
+                # Half of the time is kept, so that a slow shard cannot turn a committed write into a timeout.
+                deadline = (self._clock.now() + call.deadline) / 2
+                return await reply_with_home_revision(self._shards, call.parsed, run.fenced_commit, deadline) or reply
+            return reply
         finally:
             self._latest_runs.pop(call, None)
             self._contended_keys.pop(call, None)
@@ -251,7 +252,6 @@ class Coordinator:
                 plan,
                 attempt,
                 waits=retries.waits,
-                has_priorities=retries.has_priorities,
                 conflict_at=retries.conflict_at,
                 on_staged=partial(self._shared_reads.note_commit, call),
             )
@@ -267,7 +267,6 @@ class Coordinator:
             if outcome is RetryReason.GUESSED:
                 retries.wrong_guesses += 1
                 retries.guesses = self._next_guesses(plan.guesses, run.guesses, retries.wrong_guesses)
-            retries.has_priorities = run.has_priorities
             retries.conflict_at = run.conflict_at or retries.conflict_at
             if run.contended_key:
                 self._contended_keys[call] = run.contended_key

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 
-from ostraka._shared.background import Background
-from ostraka.clock import Clock
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.transaction_pb2 import Attempt, ResolveRequest
 from ostraka_server.calls.conditions import is_transient

@@ -17,7 +17,7 @@ one shard must pass. A participant's checks, and the outcomes that it reports in
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Final, NamedTuple
@@ -156,10 +156,15 @@ class TxnPlan:
                 check.expected = _SOME_FAIL
             self.parts[ANCHOR].checks.append(check)
 
-    def merge(self, responses: Sequence[Sequence[OperationResponse]], whole: TxnResponse) -> None:
-        """Fill in the response to the transaction from the responses of each shard."""
-        for part, staged in zip(self.parts[1:], responses[1:], strict=True):
-            clear_staged_revision(part.operations, staged)
+    def merge(
+        self, responses: Sequence[Sequence[OperationResponse]], whole: TxnResponse, applied: Mapping[int, int] = {}
+    ) -> None:
+        """Fill in the response to the transaction from the responses of each shard.
+
+        `applied` has the revision at which a participant has applied its part, by its index, if that is known.
+        """
+        for index in range(1, len(self.parts)):
+            clear_staged_revision(self.parts[index].operations, responses[index], applied.get(index, 0))
         _nest(self._request, iter(self.guesses), self._merge_operations(responses), whole)
 
     def _flatten(self, request: TxnRequest, guesses: Iterator[bool]) -> None:
@@ -292,27 +297,32 @@ def _has_a_key(compare: Compare, keys: Slice) -> Compare:
     return Compare(key=share.key, range_end=share.range_end, operator=Compare.GREATER, version=0)
 
 
-def clear_staged_revision(operations: Sequence[Operation], responses: Sequence[OperationResponse]) -> None:
-    """Report the revision of a staged part's writes as 0, because they get one only when they are applied."""
+def has_written(operation: Operation, response: OperationResponse) -> bool:
+    """Return whether an operation has changed a key."""
+    if response.HasField("update"):
+        is_increment = operation.HasField("increment") and not operation.increment.check_only
+        return is_increment or response.update.existed or operation.update.HasField("change")
+    return response.HasField("put") or response.delete.deleted > 0
+
+
+def clear_staged_revision(
+    operations: Sequence[Operation], responses: Sequence[OperationResponse], applied: int = 0
+) -> None:
+    """Report the revision of a staged part's writes as `applied`, because they get one only when they are applied."""
     staged_revision = 0  # It is known from the first operation that has written a row.
     for operation, response in zip(operations, responses, strict=True):
-        if response.HasField("put"):
-            staged_revision = response.put.header.revision
-            response.put.header.revision = 0
-        elif response.HasField("update"):
-            is_increment = operation.HasField("increment") and not operation.increment.check_only
-            has_written = is_increment or response.update.existed or operation.update.HasField("change")
-            if has_written:
-                staged_revision = response.update.header.revision
-            response.update.header.revision = 0
-        elif response.HasField("delete"):
-            response.delete.header.revision = 0
+        kind = response.WhichOneof("response")
+        if kind in ("put", "update", "delete"):
+            header = getattr(response, kind).header
+            if has_written(operation, response):
+                staged_revision = header.revision
+            header.revision = applied
         elif staged_revision:  # A read may have returned keys that the transaction itself has written.
             for kv in (response.get.kv, *response.range.kvs):
                 if kv.mod_revision == staged_revision:
-                    kv.mod_revision = 0
+                    kv.mod_revision = applied
                 if kv.create_revision == staged_revision:
-                    kv.create_revision = 0
+                    kv.create_revision = applied
 
 
 def _merge_operation(

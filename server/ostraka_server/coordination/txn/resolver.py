@@ -16,9 +16,9 @@ from heapq import nlargest
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from ostraka._shared.background import Background
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import within
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.transaction_pb2 import Attempt, ForgetRequest, OutcomeRequest, ResolveRequest, Staged
 from ostraka_server.coordination.scatter import Slice, fan_out, split
@@ -215,7 +215,10 @@ class TxnResolver:
             for part in ranges
             for keys in split(layout.within(part.start, part.end or None), part.start, part.end)
         )
-        replies = await fan_out(self._shards.request(Command(resolve=request), deadline) for request in requests)
+        # Whatever follows the resolve in its shard may depend on the transaction, and must not have an earlier time.
+        time = max((part.time for part in committed), default=0)
+        commands = (Command(resolve=request, seen_time=time) for request in requests)
+        replies = await fan_out(self._shards.request(command, deadline) for command in commands)
         return all(reply.HasField("resolve") for reply in replies)
 
     async def _resolve_orphan(self, stage: Stage, keys: Slice) -> None:

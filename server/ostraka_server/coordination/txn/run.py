@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from enum import Enum
 from functools import partial
 
-from ostraka.clock import Interrupt, interruptible
+from ostraka._util.clock import Interrupt, interruptible
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, CommitRequest, CommitResponse, Part, Staged
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import is_caused_by_value, is_claimed, is_transient
 from ostraka_server.calls.stamping import actor_of
+from ostraka_server.commands.members import dated
 from ostraka_server.coordination.scatter import Slice
 from ostraka_server.coordination.txn.outages import Outages
 from ostraka_server.coordination.txn.plan import never_true
@@ -55,6 +56,8 @@ class Run(ABC):
 
         A read-only transaction is never in doubt, because aborting it is always safe.
         """
+        self._seen_time = call.parsed.seen_time
+        """The highest logical time of the client and of the stages. The commit must not be earlier."""
         self.transactions = call.size
         """The number of transactions that get their outcome from this attempt, if it is the last one."""
 
@@ -131,7 +134,16 @@ class Run(ABC):
         actor = actor_of(self._call.parsed)
         if actor is not None:
             command.actor.CopyFrom(actor)
-        return await self._shards.request(command, self._call.deadline)
+        if command.HasField("commit"):
+            command.seen_time = self._seen_time
+
+        reply = await self._shards.request(command, self._call.deadline)
+        self._seen_time = max(self._seen_time, reply.stage.header.time)
+        return reply
+
+    def _record_commit(self, parts: Iterable[Staged], commit: CommitResponse) -> None:
+        """Replace `staged` with the same parts as this attempt's commit record has them."""
+        self.staged = dict(zip(self.staged, dated(parts, commit.time), strict=True))
 
 
 def retry_reason_or_error(reply: Reply) -> Reply | RetryReason:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+from contextlib import ExitStack, suppress
 from hashlib import blake2b
 from itertools import chain
 from pathlib import Path
@@ -15,6 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from ostraka_server import file_system
 from ostraka_server.disk.advice import REPLACE_NODE
+from ostraka_server.disk.files_in_use import FilesInUse, Loss, WatchedFile
+from ostraka_server.disk.held_directory import HeldDirectory
 from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
 
 if TYPE_CHECKING:
@@ -38,22 +41,23 @@ _NOT_IN_BACKUPS = f"A backup does not contain this file. Leave the directory unc
 
 
 class DirectoryRefused(Exception):
-    """The data directory cannot be used. The message names the directory, the reason and the remedy."""
+    """The node's own data proves that it must not run. The message names the directory, the reason and the remedy."""
 
 
-class DirectoryInaccessible(DirectoryRefused):
-    """The data directory cannot be created or written. That can change when its volume is mounted."""
+class DirectoryInaccessible(Exception):
+    """The data directory cannot be used now. That can change, for example when its volume is mounted."""
 
 
 class DataDirectory:
     """An open data directory, which is locked against other processes."""
 
-    def __init__(self, path: Path, cluster: str, node: str, announcement: Announcement, lock: int) -> None:
+    def __init__(self, path: Path, cluster: str, node: str, announcement: Announcement, locks: ExitStack) -> None:
         self.path = path
+        self.directory = HeldDirectory(path)
         self.announcement = announcement
         self._cluster = cluster
         self._node = node
-        self._lock = lock
+        self._locks = locks
 
     @classmethod
     def open(cls, path: Path, *, cluster: str, node: str, groups: tuple[int, ...], random: Random) -> DataDirectory:
@@ -67,18 +71,19 @@ class DataDirectory:
     def _open(cls, path: Path, cluster: str, node: str, groups: tuple[int, ...], random: Random) -> DataDirectory:
         _check_access(path)
         _create_directory(path)
-        lock = _acquire_lock(path)
+        locks = ExitStack()
         identity_file = path / IDENTITY_FILE
         try:
+            _acquire_locks(path, locks)
             if identity_file.exists():
-                return cls(path, cluster, node, _load(identity_file, cluster, node), lock)
+                return cls(path, cluster, node, _load(identity_file, cluster, node), locks)
             _reject_leftovers(path)
             replicas = tuple((group, 1 + random.getrandbits(REPLICA_ID_BITS)) for group in groups)
             announcement = Announcement(Identity(node, replicas), FormationStage.FORMATTED)
-            directory = cls(path, cluster, node, announcement, lock)
+            directory = cls(path, cluster, node, announcement, locks)
             directory.record(announcement)
         except BaseException:
-            os.close(lock)
+            locks.close()
             raise
         return directory
 
@@ -86,18 +91,38 @@ class DataDirectory:
         """Durably record a step of cluster formation."""
         content = {"format": FORMAT, "cluster": self._cluster, "node": self._node, **_to_json(announcement)}
         content["checksum"] = _checksum(content)
-        write_atomically(self.path / IDENTITY_FILE, json.dumps(content, indent=2))
+        self.directory.write_atomically(IDENTITY_FILE, json.dumps(content, indent=2))
         self.announcement = announcement
+
+    def watch(self, in_use: FilesInUse) -> None:
+        """Add `identity.json` to the files in use, because no start can use the other files without it."""
+        _WatchedIdentity(in_use, self.path / IDENTITY_FILE, self._cluster, self.announcement.identity)
 
     def close(self) -> None:
         """Release the lock on the directory."""
-        os.close(self._lock)
+        self._locks.close()
+
+
+class _WatchedIdentity(WatchedFile):
+    """The file `identity.json`. It is judged by its contents, so any copy of it is as good as the original."""
+
+    def __init__(self, files: FilesInUse, path: Path, cluster: str, identity: Identity) -> None:
+        self._cluster = cluster
+        self._identity = identity
+        super().__init__(files, path, path.stat())
+
+    def _find_loss(self, status: os.stat_result) -> Loss | None:
+        try:
+            found = _load(self.path, self._cluster, self._identity.node)
+        except DirectoryRefused:
+            return Loss.OVERWRITTEN
+        return None if found.identity == self._identity else Loss.REPLACED
 
 
 def inspect(path: Path, *, cluster: str, node: str) -> Announcement | None:
     """Check the directory as `DataDirectory.open` does, without changing or locking it. A node may be using it.
 
-    Returns None if the directory would be initialized. Raises DirectoryRefused.
+    Returns None if the directory would be initialized. Raises DirectoryRefused or DirectoryInaccessible.
     """
     try:
         _check_access(path)
@@ -156,17 +181,6 @@ def _remedy(denied: Path, permission_remedy: str) -> str:
     )
 
 
-def write_atomically(path: Path, text: str) -> None:
-    """Replace the file at `path` atomically and durably. This function blocks."""
-    temporary = path.with_name(f"{path.name}.new")
-    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
-        file.write(text)
-        file.flush()
-        file_system.sync(file.fileno())
-    temporary.rename(path)
-    file_system.sync_directory(path.parent)
-
-
 def cluster_id(members: tuple[Identity, ...]) -> int:
     """Derive the 63-bit cluster id from the initial members' replica ids. All members compute the same unique id."""
     identities = sorted((member.node, member.replicas) for member in members)
@@ -182,25 +196,32 @@ def _create_directory(path: Path) -> None:
         file_system.sync_directory(directory.parent)
 
 
-def _acquire_lock(path: Path) -> int:
-    lock = os.open(path / "LOCK", os.O_RDWR | os.O_CREAT, 0o600)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError as error:
-        os.close(lock)
-        raise DirectoryRefused(
-            f"{path} is in use by another process: stop that node, or give this node a different data_dir"
-        ) from error
-    return lock
+def _acquire_locks(path: Path, locks: ExitStack) -> None:
+    """Lock the directory and its file LOCK until `locks` is closed. Raises DirectoryInaccessible."""
+
+    def lock(locked: Path, flags: int) -> None:
+        descriptor = os.open(locked, flags, 0o600)
+        locks.callback(os.close, descriptor)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise DirectoryInaccessible(
+                f"{path} is in use by another process: stop that node, or give this node a different data_dir"
+            ) from error
+
+    # The file can be deleted while it is locked. It is still needed, because NFS cannot lock a directory.
+    with suppress(OSError):
+        lock(path, os.O_RDONLY | os.O_DIRECTORY)
+    lock(path / "LOCK", os.O_RDWR | os.O_CREAT)
 
 
 def _reject_leftovers(path: Path) -> None:
-    """Raise DirectoryRefused unless a directory without identity.json is safe to initialize."""
+    """Raise DirectoryInaccessible unless a directory without identity.json is safe to initialize."""
     others = sorted(set(_non_volume_entries(path)) - {"LOCK", f"{IDENTITY_FILE}.new"})
     if "log" in others and _is_empty_volume(path / "log"):
         others.remove("log")
     if others:
-        raise DirectoryRefused(
+        raise DirectoryInaccessible(
             f"{path} contains {', '.join(others[:3])} but no identity.json, so it is either damaged or not a node's "
             f"data directory. Set data_dir to an empty directory. If this node has lost the file, {REPLACE_NODE}"
         )
@@ -213,7 +234,7 @@ def _is_empty_volume(path: Path) -> bool:
     """
     if not path.is_dir() or _non_volume_entries(path):
         return False
-    return path.is_mount() or bool(os.listdir(path))
+    return file_system.is_mount_point(path) or bool(os.listdir(path))
 
 
 def _non_volume_entries(path: Path) -> list[str]:

@@ -10,9 +10,11 @@ import logging
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.logging_setup import fields
@@ -31,17 +33,30 @@ INODES_WANTED_MAX = 10_000
 log = logging.getLogger("ostraka.disk")
 
 
-def free_bytes(directory: Path) -> int:
-    """Return the bytes available to an unprivileged user on the directory's file system. This function blocks."""
-    status = os.statvfs(directory)
+class FreeSpace(NamedTuple):
+    """The free bytes on the file systems of a node."""
+
+    data_bytes: int
+    log_bytes: int | None = None
+    """The free bytes for the log if it has a file system of its own, and otherwise None."""
+
+
+def free_bytes(file: Path | int) -> int:
+    """Return the bytes available to an unprivileged user on the file system of a path or descriptor. This blocks."""
+    status = os.statvfs(file)
     return status.f_bavail * status.f_frsize
 
 
 def inode_shortage(directory: Path) -> str:
-    """Describe a lack of inodes on the directory's file system, with its remedy, or return "". This function blocks.
+    """Describe a lack of inodes for a data directory or its log, with the remedy, or return "". This function blocks.
 
     This is not a part of the reserve, because neither rejecting writes nor discarding history frees an inode.
     """
+    log_directory = directory / "log"
+    return _inode_shortage(directory) or (_inode_shortage(log_directory) if log_directory.is_dir() else "")
+
+
+def _inode_shortage(directory: Path) -> str:
     status = os.statvfs(directory)
     has_limit = status.f_files > 0 and status.f_favail >= 0  # Btrfs and many network file systems report none.
     wanted = min(max(status.f_files // 10, INODES_WANTED_MIN), INODES_WANTED_MAX)
@@ -62,7 +77,7 @@ class DiskReserve:
         reserve_bytes: int,
         runner: Runner,
         clock: Clock,
-        free: Callable[[], int],
+        free: Callable[[], FreeSpace],
         *,
         segment_bytes: int = 0,
     ) -> None:
@@ -97,6 +112,8 @@ class DiskReserve:
         """The error reply for writes, or None while there is enough space."""
         self.free_bytes = 0
         """The free space at the last check."""
+        self.log_free_bytes: float = inf
+        """The free space of the log's own file system. It is infinite if the log shares the one of the stores."""
         self._set_aside_bytes = 0
         self._unmeasured_bytes = 0
         """The bytes whose writing has finished since the last check."""
@@ -129,6 +146,22 @@ class DiskReserve:
         return max(self._configured_floor_bytes, self.delete_bytes) + self.segment_bytes + self.merge_bytes
 
     @property
+    def log_needed_bytes(self) -> int:
+        """Like `needed_bytes`, for the log's own file system. That never holds a flush, a copy or history."""
+        return 2 * self._configured_floor_bytes + self.segment_bytes
+
+    @property
+    def is_below_floor(self) -> bool:
+        """Whether any file system has only the last part of its reserve left."""
+        log_floor_bytes = self._configured_floor_bytes + self.segment_bytes
+        return self.free_bytes < self.floor_bytes or self.log_free_bytes < log_floor_bytes
+
+    @property
+    def spare_bytes(self) -> int:
+        """The free space beyond the reserve, which is 0 if any file system is full."""
+        return 0 if self.log_free_bytes < self.log_needed_bytes else max(0, self.free_bytes - self.needed_bytes)
+
+    @property
     def minimum_bytes(self) -> int:
         """The free space below which even a delete or a renewal could exhaust the disk, and so stop the node."""
         return self.delete_bytes + self.segment_bytes + self.merge_bytes
@@ -155,6 +188,12 @@ class DiskReserve:
     def has_room(self, size: int) -> bool:
         """Return whether `size` bytes fit without using the reserve or any space that is already set aside."""
         return size <= self.room_bytes
+
+    def has_room_for_log(self, size: int) -> bool:
+        """Return whether the log can grow by `size` bytes without using a reserve."""
+        if self.log_free_bytes == inf:
+            return self.has_room(size)
+        return size <= self.log_free_bytes - self.log_needed_bytes
 
     def has_room_to_catch_up(self, size: int) -> bool:
         """Return whether a snapshot of `size` bytes may be received."""
@@ -197,10 +236,14 @@ class DiskReserve:
             log.warning("cannot check free disk space", extra=fields(directory=str(self._directory), why=str(error)))
             return
 
-        self.free_bytes = max(0, measured - self.backlog_bytes)
+        self.free_bytes = max(0, measured.data_bytes - self.backlog_bytes)
+        self.log_free_bytes = inf if measured.log_bytes is None else max(0, measured.log_bytes - self.backlog_bytes)
 
         # A copy that has finished during the measurement may not be included in it, so it stays set aside.
         self._unmeasured_bytes -= written
         self.refusal = None
         if self.free_bytes < self.needed_bytes:
             self.refusal = errors.disk_low(str(self._directory), self.free_bytes, self.needed_bytes, self.history_bytes)
+        elif self.log_free_bytes < self.log_needed_bytes:
+            directory = str(self._directory / "log")
+            self.refusal = errors.log_disk_low(directory, int(self.log_free_bytes), self.log_needed_bytes)

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ostraka_server.disk.advice import REPLACE_NODE
-from ostraka_server.disk.directory.data_directory import DirectoryRefused, write_atomically
+from ostraka_server.disk.directory.data_directory import DirectoryRefused
+from ostraka_server.disk.held_directory import HeldDirectory
 from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.wire.replica_pb2 import Hello, Seen
 
@@ -137,10 +138,10 @@ def load(directory: Path) -> dict[str, int]:
     return {sighting.node: sighting.sequence for sighting in wire.seen if sighting.sequence}
 
 
-def save(directory: Path, seen: Mapping[str, int]) -> None:
+def save(directory: HeldDirectory, seen: Mapping[str, int]) -> None:
     """Save the log sequence number of each node atomically.
 
     If the write fails, the previous file remains. This function blocks.
     """
     with suppress(OSError):
-        write_atomically(directory / FILE, json.dumps(dict(seen), sort_keys=True))
+        directory.write_atomically(FILE, json.dumps(dict(seen), sort_keys=True))

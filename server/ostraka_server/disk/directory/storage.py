@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from random import Random
 from typing import Protocol
 
+from ostraka._util.clock import Clock
 from ostraka_server.config import Config
 from ostraka_server.disk.directory import rollback_guard
-from ostraka_server.disk.directory.data_directory import DataDirectory, write_atomically
-from ostraka_server.disk.directory.disk_reserve import free_bytes
+from ostraka_server.disk.directory.data_directory import DataDirectory
+from ostraka_server.disk.directory.disk_reserve import FreeSpace, free_bytes
 from ostraka_server.disk.directory.watched_log import WatchedLog
-from ostraka_server.disk.files_in_use import FilesInUse
+from ostraka_server.disk.files_in_use import INSPECTION_INTERVAL_S, FilesInUse
+from ostraka_server.disk.held_directory import HeldDirectory
 from ostraka_server.disk.log import AcceptorLog, LogConfig
-from ostraka_server.disk.log.files import LogDirectory, PosixDirectory
+from ostraka_server.disk.log.files import LogDirectory
 from ostraka_server.disk.store import ConnectionFactory, FileFactory
 from ostraka_server.paxos.formation import Announcement
 from ostraka_server.runner import Runner, ThreadRunner
@@ -53,6 +57,13 @@ class Storage(Protocol):
     @property
     def path(self) -> Path:
         """The path of the data directory, for use in messages."""
+
+    @property
+    def files(self) -> FilesInUse:
+        """The files that a start would need, and those of them that are lost."""
+
+    async def watch_files(self, clock: Clock) -> None:
+        """Inspect `files` periodically until cancelled. The log must have been opened."""
 
     def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> Record:
         """Open the directory's `Record`, or create it with new replica ids if nothing is stored.
@@ -99,8 +110,8 @@ class Storage(Protocol):
     def save_events(self, text: str) -> None:
         """Save those events atomically, or fail silently. This method blocks."""
 
-    def free_bytes(self) -> int:
-        """Return the free disk space in bytes. This method blocks, and may raise OSError."""
+    def free_space(self) -> FreeSpace:
+        """Measure each file system that holds the node's files. This method blocks, and may raise OSError."""
 
     def runner(self, name: str) -> Runner:
         """Create a worker thread (a `Runner`) for one kind of blocking work."""
@@ -110,29 +121,41 @@ class FileStorage:
     """A `Storage` that uses files in the data directory, and one thread for each kind of blocking work."""
 
     def __init__(self, data_dir: Path, in_use: FilesInUse | None = None) -> None:
-        """With `in_use`, the log and the stores record their files in it, and the log's stay open for the process."""
         self.path = data_dir
-        self._in_use = in_use
-        self._log: LogDirectory | None = None
+        self.files = in_use or FilesInUse()
+        self._log: WatchedLog | None = None
+
+    @cached_property
+    def _directory(self) -> HeldDirectory:
+        """The data directory, which does not exist until `record` has created it."""
+        return HeldDirectory(self.path)
+
+    async def watch_files(self, clock: Clock) -> None:
+        # This thread is never joined, so that a file system that hangs does not delay the exit.
+        runner = self.runner("files")
+        while True:
+            await runner.run(self.files.inspect)
+            await clock.sleep(INSPECTION_INTERVAL_S)
 
     def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> DataDirectory:
-        return DataDirectory.open(self.path, cluster=cluster, node=node, groups=tuple(groups), random=random)
+        record = DataDirectory.open(self.path, cluster=cluster, node=node, groups=tuple(groups), random=random)
+        record.watch(self.files)
+        self._directory = record.directory
+        return record
 
     def log(self) -> LogDirectory:
-        if self._in_use is None:
-            return PosixDirectory(self.path / "log")
         if self._log is None:
-            self._log = WatchedLog(self.path / "log", self._in_use)
+            self._log = WatchedLog(self.path / "log", self.files)
         return self._log
 
     def store(self, group: int) -> ConnectionFactory:
-        return FileFactory(self.path / f"group-{group}.db", in_use=self._in_use)
+        return FileFactory(self.path / f"group-{group}.db", directory=self._directory, in_use=self.files)
 
     def seen_logs(self) -> dict[str, int]:
         return rollback_guard.load(self.path)
 
     def save_seen_logs(self, seen: Mapping[str, int]) -> None:
-        rollback_guard.save(self.path, seen)
+        rollback_guard.save(self._directory, seen)
 
     def known_peers(self) -> str:
         return self._load(PEERS_FILE)
@@ -163,16 +186,26 @@ class FileStorage:
 
     def _load(self, name: str) -> str:
         try:
-            return (self.path / name).read_text(encoding="utf-8", errors="replace")
+            with open(self._directory.open(name, os.O_RDONLY), encoding="utf-8", errors="replace") as file:
+                return file.read()
         except OSError:
             return ""
 
     def _save(self, name: str, text: str) -> None:
         with suppress(OSError):
-            write_atomically(self.path / name, text)
+            self._directory.write_atomically(name, text)
 
-    def free_bytes(self) -> int:
-        return free_bytes(self.path)
+    def free_space(self) -> FreeSpace:
+        data = self._directory.descriptor
+        log = data if self._log is None else self._log.directory.descriptor
+        data_device = os.fstat(data).st_dev
+        log_device = os.fstat(log).st_dev
+
+        # A store can be a symbolic link to yet another file system.
+        others = {file.status.st_dev: path for path, file in self.files.watched.copy().items() if file.loss is None}
+        linked = [path for device, path in others.items() if device not in (data_device, log_device)]
+        for_stores = min([free_bytes(data), *map(free_bytes, linked)])
+        return FreeSpace(for_stores, None if log_device == data_device else free_bytes(log))
 
     def runner(self, name: str) -> Runner:
         return ThreadRunner(name)

@@ -1,72 +1,116 @@
-"""The directory of a running node's log, which keeps working after another program has deleted its files."""
+"""The directory of a running node's log, which notices the loss of its files and keeps working without them."""
 
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 
-from ostraka_server.disk.files_in_use import FilesInUse
-from ostraka_server.disk.log.files import File, PosixDirectory, PosixFile
+from ostraka_server import file_system
+from ostraka_server.disk.files_in_use import FilesInUse, OpenFile
+from ostraka_server.disk.held_directory import GONE, ignoring_gone
+from ostraka_server.disk.log.files import PosixDirectory, PosixFile
+from ostraka_server.disk.log.format import UNFINISHED
+from ostraka_server.disk.log.witness import Witness
 
 HELD_MAX = 64
 """The number of segments that are kept open. That is 4 GiB of log by default, and takes few of the descriptors."""
 
 
 class WatchedLog(PosixDirectory):
-    """Records each file in `FilesInUse`, and keeps it open until the log removes it, because that may be the last copy.
-
-    The log itself opens an older segment only to read it, and a node stops if its log fails.
-    """
+    """Adds each segment to `FilesInUse`, and keeps the newest ones open, because they may become the last copy."""
 
     def __init__(self, path: Path, in_use: FilesInUse) -> None:
         super().__init__(path)
         self._in_use = in_use
-        self._known: set[str] = set()
-        self._held: dict[str, int] = {}
-        """A descriptor for each name."""
+        self._watched: dict[str, OpenFile] = {}
+        self._held: dict[str, PosixFile] = {}
+        self._newest: OpenFile | None = None
+        """The segment to which the log appends."""
+        self._newest_path = b""
 
-    def create(self, name: str, size: int) -> File:
-        self._restore_directory()
-        file = super().create(name, size)
-        self._watch(name)
-        return file
+    def create(self, name: str, size: int) -> PosixFile:
+        try:
+            file = super().create(name, size)
+        except OSError as error:
+            if error.errno not in GONE:
+                raise
+            # A new directory would hold a part of a log, and hide that the rest is elsewhere.
+            self._in_use.is_log_in_memory = True
+            file = PosixFile(file_system.anonymous_file(size))
+        self._hold(name, file)
+        return self._share(file)
 
-    def open(self, name: str) -> File:
-        if name in self._held:
-            return PosixFile(os.dup(self._held[name]))
-        file = super().open(name)
-        if name not in self._known:
+    def open(self, name: str) -> PosixFile:
+        if name not in self._watched:  # The log is being recovered.
+            self._hold(name, super().open(name))
             self._watch(name)
-        return file
+        if name in self._held:
+            return self._share(self._held[name])
+        return super().open(name)
 
     def rename(self, old: str, new: str) -> None:
-        self._forget(old)
-        self._forget(new)
-        super().rename(old, new)
+        assert old == new + UNFINISHED, "the log renames only a segment that it has just created"
+        with ignoring_gone():
+            super().rename(old, new)
+        self._hold(new, self._held.pop(old))
         self._watch(new)
 
     def remove(self, name: str) -> None:
-        self._forget(name)
-        with suppress(FileNotFoundError):
-            super().remove(name)
+        if name in self._watched:
+            self._watched.pop(name).release()
+        if name in self._held:
+            self._held.pop(name).close()
+        self.directory.discard(name)
 
-    def sync(self) -> None:
-        self._restore_directory()
-        super().sync()
+    def is_lost(self, name: str) -> bool:
+        watched = self._watched[name]
+        watched.check()
+        return watched.loss is not None
 
-    def _restore_directory(self) -> None:
-        """Create the directory if it was deleted. A start still notices that segments or identity.json are missing."""
-        self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    def _check_newest(self) -> None:
+        """Check the name and the size of the segment that has just been synced. Every write waits for this."""
+        newest = self._newest
+        if newest is None:
+            return
+        try:
+            inode, size = file_system.inode_and_size(self._newest_path)
+        except OSError:
+            return newest.check()
+        if inode != newest.status.st_ino or size != newest.status.st_size:
+            newest.check()
+
+    def _hold(self, name: str, file: PosixFile) -> None:
+        if len(self._held) >= HELD_MAX:
+            self._held.pop(min(self._held)).close()
+        self._held[name] = file
 
     def _watch(self, name: str) -> None:
-        self._known.add(name)
-        self._in_use.add(self._path / name)
-        if len(self._held) < HELD_MAX:
-            self._held[name] = os.open(self._path / name, os.O_RDWR | os.O_CLOEXEC)
+        path = self.directory.path / name
+        has_contents = partial(self._has_contents, name, Witness())
+        self._watched[name] = OpenFile(self._in_use, path, os.fstat(self._held[name].descriptor), has_contents)
+        if self._newest is None or path > self._newest.path:
+            self._newest = self._watched[name]
+            self._newest_path = os.fsencode(path)
 
-    def _forget(self, name: str) -> None:
-        self._known.discard(name)
-        self._in_use.discard(self._path / name)
-        if name in self._held:
-            os.close(self._held.pop(name))
+    def _has_contents(self, name: str, witness: Witness) -> bool:
+        # Any thread may call this, so it does not use a held file, which the log's thread may close.
+        with closing(super().open(name)) as file:
+            return witness.is_intact(file)
+
+    def _share(self, held: PosixFile) -> PosixFile:
+        return _CheckedFile(os.dup(held.descriptor), self._check_newest)
+
+
+class _CheckedFile(PosixFile):
+    """A segment that calls `after_sync` before its sync returns, and so before any vote relies on that sync."""
+
+    def __init__(self, descriptor: int, after_sync: Callable[[], None]) -> None:
+        super().__init__(descriptor)
+        self._after_sync = after_sync
+
+    def sync(self) -> None:
+        file_system.sync_data(self.descriptor)
+        self._after_sync()

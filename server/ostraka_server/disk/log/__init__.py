@@ -4,7 +4,16 @@ From the rest of the server, this package imports only `values` and `file_system
 """
 
 from ostraka_server.disk.log.acceptor import AcceptorLog, RecoveredGroup
-from ostraka_server.disk.log.errors import Damage, EntryDamaged, LogCorrupt, LogError, LogFailed, LogRefused
+from ostraka_server.disk.log.errors import (
+    Damage,
+    EntryDamaged,
+    EntryLost,
+    LogCorrupt,
+    LogError,
+    LogFailed,
+    LogMissing,
+    LogRefused,
+)
 from ostraka_server.disk.log.files import LogDirectory, PosixDirectory
 from ostraka_server.disk.log.format import MAX_GROUPS
 from ostraka_server.disk.log.index import RetainedEntries
@@ -16,12 +25,14 @@ __all__ = [
     "AcceptorLog",
     "Damage",
     "EntryDamaged",
+    "EntryLost",
     "FaultySlot",
     "LogConfig",
     "LogCorrupt",
     "LogDirectory",
     "LogError",
     "LogFailed",
+    "LogMissing",
     "LogRefused",
     "PosixDirectory",
     "RecoveredGroup",

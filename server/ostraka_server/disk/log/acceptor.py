@@ -13,7 +13,7 @@ from math import ceil
 
 from ostraka_server.disk.advice import REPLACE_NODE
 from ostraka_server.disk.log.batch import PendingRecord, encode_batch
-from ostraka_server.disk.log.errors import LogFailed, LogRefused
+from ostraka_server.disk.log.errors import EntryLost, LogFailed, LogMissing, LogRefused
 from ostraka_server.disk.log.files import LogDirectory
 from ostraka_server.disk.log.format import (
     FIRST_SEGMENT,
@@ -108,7 +108,7 @@ class AcceptorLog:
 
         `owner` identifies the node and its cluster in at most 255 bytes.
 
-        Raises LogRefused if the log has another owner or format version, or is missing although it must exist. Raises
+        Raises LogRefused if the log has another owner or format version, and LogMissing if it must exist. Raises
         LogCorrupt if the log is damaged, and LogFailed if the disk fails.
         """
         if len(owner) > OWNER_BYTES_MAX:
@@ -117,7 +117,7 @@ class AcceptorLog:
         try:
             numbers = segment_numbers(directory.list())
             if not numbers and must_exist:
-                raise LogRefused(LOG_MISSING)
+                raise LogMissing(LOG_MISSING)
             if numbers:
                 found = recover(directory, owner, numbers, config.blank_ahead_bytes)
                 _remove_unfinished(directory)
@@ -204,7 +204,7 @@ class AcceptorLog:
         """Return the durable entries in [first, through], stopping at the first gap or damaged entry.
 
         The payloads total at most `max_bytes`, except that the first entry is returned regardless of its size. `first`
-        must not have been truncated. Raises EntryDamaged if an entry cannot be read back.
+        must not have been truncated. Raises EntryDamaged or EntryLost if an entry cannot be read back.
         """
         self._check_not_failed()
         assert first > self.base(group), f"slot {first} of group {group} has been truncated from the log"
@@ -339,7 +339,11 @@ class AcceptorLog:
             remaining_bytes -= live_bytes
             if segment == self._last.segment or remaining_bytes < 0 or self._reader.has_faulty(segment):
                 break
-            for group, entry in self._reader.entries_in(segment):
+            try:
+                entries = list(self._reader.entries_in(segment))
+            except EntryLost:
+                break
+            for group, entry in entries:
                 relocated.append(PendingRecord(pack_name(group, entry.slot, entry.ballot), entry.payload))
         return relocated
 

@@ -75,11 +75,25 @@ class EntryDamaged(LogError):
         )
 
 
+class EntryLost(LogError):
+    """Raised if an entry is unreadable because another program has destroyed its segment. The log stays usable.
+
+    Unlike other errors, it need not stop the node, for which a restart would repair nothing.
+    """
+
+    def __init__(self, damage: Damage) -> None:
+        super().__init__(f"another program has deleted or overwritten a part of the acceptor log: {damage}")
+
+
 class LogRefused(LogError):
     """Raised if the acceptor log rejects a directory or a request, without changing anything.
 
     For example, the directory may belong to another node or have an unsupported format version.
     """
+
+
+class LogMissing(LogError):
+    """Raised if an acceptor log that must exist has no segments. Its volume may not be mounted yet."""
 
 
 class LogFailed(LogError):

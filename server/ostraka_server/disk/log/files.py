@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Protocol
 
 from ostraka_server import file_system
+from ostraka_server.disk.held_directory import HeldDirectory
 
 
 class File(Protocol):
@@ -53,48 +54,51 @@ class LogDirectory(Protocol):
     def sync(self) -> None:
         """Make all earlier creations, renames and removals durable."""
 
+    def is_lost(self, name: str) -> bool:
+        """Return whether another program is known to have deleted, replaced or overwritten a file that was opened."""
+
 
 class PosixFile:
     """A `File` that owns a file descriptor."""
 
     def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
+        self.descriptor = descriptor
 
     def read(self, offset: int, length: int) -> bytes:
         parts = []
         # Linux reads at most 2 GiB per call, and less if a signal arrives, so loop until the end of the file.
-        while length > 0 and (part := os.pread(self._descriptor, length, offset)):
+        while length > 0 and (part := os.pread(self.descriptor, length, offset)):
             parts.append(part)
             offset += len(part)
             length -= len(part)
         return b"".join(parts)
 
     def write(self, offset: int, data: bytes) -> None:
-        written = os.pwrite(self._descriptor, data, offset)
+        written = os.pwrite(self.descriptor, data, offset)
         while written < len(data):
-            written += os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
+            written += os.pwrite(self.descriptor, memoryview(data)[written:], offset + written)
 
     def sync(self) -> None:
-        file_system.sync_data(self._descriptor)
+        file_system.sync_data(self.descriptor)
 
     def close(self) -> None:
-        os.close(self._descriptor)
+        os.close(self.descriptor)
 
 
 class PosixDirectory:
-    """A `LogDirectory` at a path. It is created if it is missing, but its parent must exist."""
+    """A `LogDirectory` that survives a move. It is created if it is missing, but its parent must exist."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
         if not path.is_dir():
             path.mkdir(mode=0o700)
             file_system.sync_directory(path.parent)
+        self.directory = HeldDirectory(path)
 
     def list(self) -> list[str]:
-        return sorted(os.listdir(self._path))
+        return self.directory.list()
 
-    def create(self, name: str, size: int) -> File:
-        descriptor = os.open(self._path / name, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    def create(self, name: str, size: int) -> PosixFile:
+        descriptor = self.directory.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
             file_system.allocate(descriptor, size)
         except OSError:
@@ -102,14 +106,17 @@ class PosixDirectory:
             raise
         return PosixFile(descriptor)
 
-    def open(self, name: str) -> File:
-        return PosixFile(os.open(self._path / name, os.O_RDWR | os.O_CLOEXEC))
+    def open(self, name: str) -> PosixFile:
+        return PosixFile(self.directory.open(name, os.O_RDWR))
 
     def rename(self, old: str, new: str) -> None:
-        os.rename(self._path / old, self._path / new)
+        self.directory.rename(old, new)
 
     def remove(self, name: str) -> None:
-        os.unlink(self._path / name)
+        self.directory.remove(name)
 
     def sync(self) -> None:
-        file_system.sync_directory(self._path)
+        self.directory.sync()
+
+    def is_lost(self, name: str) -> bool:
+        return False

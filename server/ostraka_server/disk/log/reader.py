@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from ostraka_server.disk.log.errors import Damage, EntryDamaged
+from ostraka_server.disk.log.errors import Damage, EntryDamaged, EntryLost
 from ostraka_server.disk.log.files import File, LogDirectory
 from ostraka_server.disk.log.format import HEADER_BYTES, Manifest, Unreadable, payload_at, segment_name, unpack_header
 from ostraka_server.disk.log.index import OldRecords, RecordLocation, RetainedEntries, SlotIndex
@@ -73,7 +73,7 @@ class LogReader:
         """Return the entries in [first, through], stopping at the first gap or damaged entry.
 
         The payloads total at most `max_bytes`, except that the first entry is returned regardless of its size. Raises
-        EntryDamaged if an entry cannot be read back.
+        EntryDamaged or EntryLost if an entry cannot be read back.
         """
         index = self._indexes.get(group, _EMPTY_INDEX)
         faulty = self._faulty.get(group, {})
@@ -158,7 +158,8 @@ class LogReader:
             return Entry(slot, record.ballot, bytes(payload_at(data, 0, record)))
         except (OSError, Unreadable) as error:
             damage = Damage("entry", location.segment, location.at, group, slot, location.ballot)
-            raise EntryDamaged(damage) from error
+            is_lost = self._directory.is_lost(segment_name(location.segment))
+            raise (EntryLost if is_lost else EntryDamaged)(damage) from error
 
     def _file(self, segment: int) -> File:
         if self._opened:

@@ -4,6 +4,7 @@ from ostraka_server.disk.store.child_copy import ChildCopy
 from ostraka_server.disk.store.errors import (
     DamagedStore,
     DiskFull,
+    FileLost,
     ForeignStore,
     StoreError,
     UnknownStore,
@@ -32,6 +33,7 @@ __all__ = [
     "DamagedStore",
     "DiskFull",
     "FileFactory",
+    "FileLost",
     "ForeignStore",
     "HistoryPart",
     "Image",

@@ -40,6 +40,13 @@ class DiskFull(StoreError):
     """Raised if a shard's SQLite store cannot be written for lack of space. The store stays intact."""
 
 
+class FileLost(StoreError):
+    """Raised if a file cannot be opened, because another program has moved or destroyed it or its directory.
+
+    The store's open connections stay usable.
+    """
+
+
 class VerificationInterrupted(StoreError):
     """Raised if a verification has ended without a result. The store stays usable."""
 

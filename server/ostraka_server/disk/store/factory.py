@@ -5,20 +5,31 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ostraka_server import file_system
 from ostraka_server.disk.files_in_use import FilesInUse
+from ostraka_server.disk.held_directory import GONE, HeldDirectory, ignoring_gone
+from ostraka_server.disk.store.errors import DamagedStore, FileLost, VerificationInterrupted
 from ostraka_server.disk.store.layout import SMALL_THRESHOLDS, Thresholds
 from ostraka_server.disk.store.pinning import PinnedImage, SharedFile
 from ostraka_server.disk.store.prefetching import Prefetcher
 from ostraka_server.disk.store.scrubbing import verify_in_subprocess
-from ostraka_server.disk.store.snapshot import SYNC_BYTES, FileImage, Image, MemoryImage, PieceSyncer, ReadableImage
+from ostraka_server.disk.store.snapshot import (
+    SYNC_BYTES,
+    FileImage,
+    Image,
+    MemoryImage,
+    PieceSyncer,
+    ReadableImage,
+    require_path,
+)
 from ostraka_server.disk.store.statements import PROGRESS_INSTRUCTIONS
 from ostraka_server.disk.store.verification import Checks, Progress, verify_in_steps
+from ostraka_server.disk.store.watched_files import WatchedFiles
 
 PAGE_BYTES = 8192
 """The SQLite page size of new store files, in bytes.
@@ -58,7 +69,7 @@ class StoreConnections(NamedTuple):
 class ConnectionFactory(Protocol):
     """Opens the SQLite connections of one shard's store, and manages its files and temporary copies (images).
 
-    `name` identifies the store in error messages.
+    `name` identifies the store in error messages. Every method that opens a file with SQLite can raise FileLost.
     """
 
     is_short_of_space: bool
@@ -81,8 +92,15 @@ class ConnectionFactory(Protocol):
     def slack_allowed(self) -> int:
         """How many unused bytes the store's files may hold before they are shrunk."""
 
+    @property
+    def is_lost(self) -> bool:
+        """Whether a start would not find what the open store has saved, as of `save` or later. This does not block."""
+
     def connect(self) -> StoreConnections:
         """Open a writer and a reader connection to the store's SQLite database. Raises sqlite3.Error."""
+
+    def disconnect(self, writer: sqlite3.Connection) -> None:
+        """Close the writer, after the reader. That copies the rest of the WAL into the database file."""
 
     def prefetcher(self) -> Prefetcher | None:
         """Return a prefetcher for the store, or None if the store is not on a disk."""
@@ -176,9 +194,22 @@ class FileFactory:
     is_short_of_space = False
     thresholds = Thresholds()
 
-    def __init__(self, path: Path, *, page_bytes: int = PAGE_BYTES, in_use: FilesInUse | None = None) -> None:
-        """Create a factory of connections to a store's SQLite file. `page_bytes` applies only if the file is new."""
+    def __init__(
+        self,
+        path: Path,
+        *,
+        page_bytes: int = PAGE_BYTES,
+        directory: HeldDirectory | None = None,
+        in_use: FilesInUse | None = None,
+    ) -> None:
+        """Create a factory of connections to a store's SQLite file. `page_bytes` applies only if the file is new.
+
+        `directory` holds the file. By default, that is the directory which the parent of `path` names now.
+        """
         self._path = path
+        self._directory = directory or HeldDirectory(path.parent)
+        self._watched: WatchedFiles | None = None
+        """The files of the store while it is open."""
         self._page_bytes = page_bytes
         self._in_use = in_use or FilesInUse()
         self._file: SharedFile | None = None
@@ -187,37 +218,59 @@ class FileFactory:
 
     @property
     def size(self) -> int:
-        return _size_of(self._path) + self.wal_size
+        return self._size_of(self._path.name) + self.wal_size
 
     @property
     def wal_size(self) -> int:
-        return _size_of(Path(f"{self._path}-wal"))
+        return self._size_of(f"{self._path.name}-wal")
+
+    def _size_of(self, name: str) -> int:
+        with suppress(PermissionError), ignoring_gone():
+            return self._directory.stat(name).st_size
+        return 0
+
+    @property
+    def is_lost(self) -> bool:
+        watched = self._watched
+        return watched is not None and watched.is_lost
+
+    @property
+    def _open_files(self) -> WatchedFiles:
+        assert self._watched is not None, "the store must be open"
+        return self._watched
 
     def connect(self) -> StoreConnections:
         writer = self._connect_writer()
         try:
             writer.execute("PRAGMA schema_version").fetchall()  # The first read creates the WAL.
-            for path in self._data_files:
-                self._in_use.add(path)
+            self._watched = WatchedFiles(self._in_use, self._path)
             return StoreConnections(writer, self._connect_reader())
         except BaseException:
-            writer.close()
+            self.disconnect(writer)
+            require_path(self._directory)  # Its loss may have caused the error.
             raise
 
-    @property
-    def _data_files(self) -> tuple[Path, Path]:
-        return self._path, Path(f"{self._path}-wal")
+    def disconnect(self, writer: sqlite3.Connection) -> None:
+        watched, self._watched = self._watched, None
+        with ExitStack() as other_connection:
+            if watched is not None:
+                watched.check()
+                watched.release()
 
-    def _release_files(self) -> None:
-        """Prepare to delete or replace the store's files."""
-        self._file = None
-        for path in self._data_files:
-            self._in_use.discard(path)
+                # Only the last connection runs a checkpoint, which would copy the holes of an emptied WAL into an
+                # intact database. A read-only connection never does.
+                if watched.is_overwritten:
+                    with suppress(sqlite3.Error, FileLost):
+                        reader = other_connection.enter_context(closing(self._connect_reader()))
+                        reader.execute("PRAGMA schema_version").fetchall()
+            writer.close()
 
     def prefetcher(self) -> Prefetcher:
         return Prefetcher(self._connect_reader)
 
     def _connect_writer(self) -> sqlite3.Connection:
+        require_path(self._directory)
+
         # The statements of a flush depend on its number of rows and are rarely reused, so the cache is small.
         writer = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=16)
         try:
@@ -227,6 +280,8 @@ class FileFactory:
             writer.execute("PRAGMA synchronous = NORMAL")
             # SQLite ignores the failure of an automatic checkpoint, and may then report lost pages as durable.
             writer.execute("PRAGMA wal_autocheckpoint = 0")
+            # Some builds of SQLite shorten the WAL when they reuse it, which would look like a loss of its contents.
+            writer.execute("PRAGMA journal_size_limit = -1")
             # Some builds of SQLite overwrite every freed page, so that deleting data would write its size to the WAL.
             writer.execute("PRAGMA secure_delete = FAST")
             # A statement that writes many rows journals the pages that it changes, by default in a temporary file.
@@ -241,11 +296,8 @@ class FileFactory:
             self.shrink(writer)
             return
 
-        try:
-            is_long = self._wal_is_long()
-        except (FileNotFoundError, PermissionError):
-            is_long = True  # SQLite still has the file open, and the node must keep running until a backup is taken.
-        if is_long:
+        self._open_files.check()  # This records the new size of the WAL.
+        if self._wal_is_long():
             self.save(writer)
 
     def _wal_is_long(self) -> bool:
@@ -255,36 +307,41 @@ class FileFactory:
         (sqlite.org/fileformat2.html, section 4.1). The WAL index holds the length directly, but opening and closing
         that file would release SQLite's POSIX locks on it. The WAL file has no such locks.
         """
-        with open(f"{self._path}-wal", "rb", buffering=0) as wal:
-            header = wal.read(_WAL_HEADER_BYTES)
-            page_bytes = int.from_bytes(header[_WAL_PAGE_SIZE], "big")
-            if not page_bytes:  # The WAL was truncated, and nothing has been written since.
-                return False
+        wal = self._open_files.wal_descriptor
+        header = os.pread(wal, _WAL_HEADER_BYTES, 0)
+        page_bytes = int.from_bytes(header[_WAL_PAGE_SIZE], "big")
+        if not page_bytes:  # The WAL was truncated, and nothing has been written since.
+            return False
 
-            earlier_frames = (_WAL_BYTES - 1) // page_bytes
-            wal.seek(_WAL_HEADER_BYTES + earlier_frames * (_FRAME_HEADER_BYTES + page_bytes))
-            frame = wal.read(_FRAME_HEADER_BYTES)
+        earlier_frames = (_WAL_BYTES - 1) // page_bytes
+        frame_at = _WAL_HEADER_BYTES + earlier_frames * (_FRAME_HEADER_BYTES + page_bytes)
+        frame = os.pread(wal, _FRAME_HEADER_BYTES, frame_at)
         return len(frame) == _FRAME_HEADER_BYTES and frame[_FRAME_SALT] == header[_WAL_SALT]
 
     def save(self, writer: sqlite3.Connection) -> bool:
         # A passive checkpoint copies the frames that no reader blocks, and syncs the file if it copied all frames.
-        busy, frames, copied = writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-        return not busy and bool(frames == copied)
+        return self._checkpoint(writer, "PASSIVE")
 
     def sync_wal(self) -> None:
-        # A deleted file cannot be made durable, and stopping the node would lose its contents. `health` reports it.
-        with suppress(FileNotFoundError), open(f"{self._path}-wal", "r+b", buffering=0) as wal:
-            file_system.sync(wal.fileno())
-            self._sync_directory()
+        file_system.sync(self._open_files.wal_descriptor)
+        self._directory.sync()
 
     def shrink(self, writer: sqlite3.Connection) -> bool:
         (timeout_ms,) = writer.execute("PRAGMA busy_timeout").fetchone()
         writer.execute("PRAGMA busy_timeout = 0")
         try:
-            busy, _, _ = writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+            return self._checkpoint(writer, "TRUNCATE")
         finally:
             writer.execute(f"PRAGMA busy_timeout = {timeout_ms}")
-        return not busy
+
+    def _checkpoint(self, writer: sqlite3.Connection, mode: str) -> bool:
+        """Copy the WAL into the database file, and return whether all of it was copied."""
+        files = self._open_files
+        with files.checkpointing():
+            if files.is_overwritten:
+                return False
+            busy, frames, copied = writer.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
+        return not busy and bool(frames == copied)
 
     def copy(self) -> FileImage:
         image = self._empty_image("copy")
@@ -294,14 +351,23 @@ class FileFactory:
         return image
 
     def verify(self, checks: Checks) -> Progress:
-        return verify_in_subprocess(self._path, checks)
+        try:
+            self._require_names()
+            try:
+                yield from verify_in_subprocess(self._path, checks)
+            except DamagedStore:
+                self._require_names()  # The subprocess may have read another file.
+                raise
+        except FileLost as error:
+            raise VerificationInterrupted(self.name, str(error)) from error
 
     def pin(self) -> PinnedImage:
-        if self._file is None:
-            self._file = SharedFile(self._path)
         try:
+            self._require_names()
+            if self._file is None:
+                self._file = SharedFile(self._path)
             return PinnedImage(self._file, self._connect_reader(check_same_thread=False))
-        except sqlite3.Error as error:
+        except (sqlite3.Error, FileLost) as error:
             raise OSError(f"{self._path} cannot be read: {error}") from error
 
     def copy_into(self, target: sqlite3.Connection) -> None:
@@ -319,15 +385,25 @@ class FileFactory:
         target.execute("PRAGMA journal_mode = DELETE")
 
     def attach(self, target: sqlite3.Connection, schema: str) -> None:
-        target.execute(f"ATTACH ? AS {schema}", (f"{self._path.resolve().as_uri()}?mode=ro",))
+        target.execute(f"ATTACH ? AS {schema}", (self._read_only_uri(),))
 
     def _connect_reader(self, *, check_same_thread: bool = True) -> sqlite3.Connection:
-        uri = f"{self._path.resolve().as_uri()}?mode=ro"
+        uri = self._read_only_uri()
         return sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=check_same_thread)
+
+    def _read_only_uri(self) -> str:
+        self._require_names()
+        return f"{self._path.resolve().as_uri()}?mode=ro"
+
+    def _require_names(self) -> None:
+        """Raise FileLost unless the store's path leads to its files. Any other file would look like a damaged store."""
+        require_path(self._directory)
+        if (watched := self._watched) is not None:
+            watched.require_names()
 
     def clean(self) -> None:
         for suffix in ("copy", "copy-journal", "received", "received-journal", "begun", "begun-journal"):
-            self._sibling_path(suffix).unlink(missing_ok=True)
+            self._directory.discard(self._sibling(suffix))
         self.remove_child_files()
 
     def receive(self) -> FileImage:
@@ -337,55 +413,58 @@ class FileFactory:
         return self._empty_image("begun")
 
     def child_file(self, name: str) -> FileImage:
-        return FileImage(self._sibling_path(f"child-{name}"))
+        return FileImage(self._directory, self._sibling(f"child-{name}"))
 
     def remove_child_files(self) -> None:
-        for path in self._path.parent.glob(self._sibling_path("child-*").name):
-            path.unlink(missing_ok=True)
+        for name in self._directory.list():
+            if name.startswith(self._sibling("child-")):
+                self._directory.discard(name)
 
     def factory_of(self, image: Image) -> FileFactory:
         assert isinstance(image, FileImage)
-        factory = FileFactory(image.path)
+        factory = FileFactory(image.path, directory=self._directory)
         factory.thresholds = self.thresholds
         return factory
 
     def _empty_image(self, suffix: str) -> FileImage:
-        image = FileImage(self._sibling_path(suffix))
+        image = FileImage(self._directory, self._sibling(suffix))
         image.remove()
         return image
 
     def set_aside(self, suffix: str = "damaged") -> None:
-        kept = self._sibling_path(suffix)
-        self._release_files()
+        kept = self._sibling(suffix)
+        self._file = None
         # The database goes last, because an orphaned WAL would be replayed into the next store.
         for part in ("-shm", "-wal", ""):
-            Path(f"{kept}{part}").unlink(missing_ok=True)
-            with suppress(FileNotFoundError):
-                os.rename(f"{self._path}{part}", f"{kept}{part}")
-        self._sync_directory()
+            self._directory.discard(kept + part)
+            with ignoring_gone():
+                self._directory.rename(self._path.name + part, kept + part)
+        self._directory.sync()
 
     def remove(self) -> None:
-        self._release_files()
+        self._file = None
         self.clean()
         for part in ("-shm", "-wal", ""):  # The database goes last, as in `set_aside`.
-            Path(f"{self._path}{part}").unlink(missing_ok=True)
-        self._sync_directory()
+            self._directory.discard(self._path.name + part)
+        self._directory.sync()
 
     def replace(self, image: Image) -> None:
         assert isinstance(image, FileImage)
-        self._release_files()
+        self._file = None
         for leftover in ("-wal", "-shm"):  # These remain if the file is pinned, or if closing the store failed.
-            Path(f"{self._path}{leftover}").unlink(missing_ok=True)
-        image.path.rename(self._path)
-        self._sync_directory()
+            self._directory.discard(self._path.name + leftover)
+        try:
+            self._directory.rename(image.path.name, self._path.name)
+        except OSError as error:
+            if error.errno in GONE:
+                raise FileLost(f"{image.path} was deleted or moved") from error
+            raise
+        self._directory.sync()
         # Switching the copy to WAL mode syncs it, so do that here before the event loop opens the store.
         self._connect_writer().close()
 
-    def _sync_directory(self) -> None:
-        file_system.sync_directory(self._path.parent)
-
-    def _sibling_path(self, suffix: str) -> Path:
-        return self._path.with_name(f"{self._path.name}.{suffix}")
+    def _sibling(self, suffix: str) -> str:
+        return f"{self._path.name}.{suffix}"
 
 
 class MemoryFactory:
@@ -393,9 +472,9 @@ class MemoryFactory:
 
     A recovery builds an empty shard's store in it (`recovery/rebuild.py`), and the simulator keeps all stores in it.
 
-    It is for one thread only: it has no WAL, and its reader and writer are the same connection. `image` is the initial
-    database from an earlier factory's `serialize`, and may be damaged. `saved` is called with the database's bytes
-    whenever they must survive a power loss.
+    It is for one thread at a time: it has no WAL, and its reader and writer are the same connection. `image` is the
+    initial database from an earlier factory's `serialize`, and may be damaged. `saved` is called with the database's
+    bytes whenever they must survive a power loss.
     """
 
     page_bytes = 4096
@@ -405,6 +484,7 @@ class MemoryFactory:
     wal_size = 0
     slack_allowed = 0
     is_short_of_space = False
+    is_lost = False
 
     def __init__(
         self,
@@ -422,13 +502,16 @@ class MemoryFactory:
         return None
 
     def connect(self) -> StoreConnections:
-        connection = sqlite3.connect(":memory:", isolation_level=None)
+        connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         if self._image:
             connection.deserialize(self._image)
         else:
             _format_if_new(connection, self.page_bytes)
         self._connection = connection
         return StoreConnections(connection, connection)
+
+    def disconnect(self, writer: sqlite3.Connection) -> None:
+        writer.close()
 
     @property
     def size(self) -> int:
@@ -512,10 +595,3 @@ def _format_if_new(connection: sqlite3.Connection, page_bytes: int) -> None:
     if connection.execute("PRAGMA page_count").fetchone() == (0,):
         connection.execute(f"PRAGMA page_size = {page_bytes}")
         connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
-
-
-def _size_of(path: Path) -> int:
-    try:
-        return path.stat().st_size
-    except (FileNotFoundError, PermissionError):
-        return 0

@@ -14,8 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
 
-from ostraka.clock import BootClock
-from ostraka_server.disk.store.errors import SQLITE_ERRORS
+from ostraka._util.clock import BootClock
+from ostraka_server.disk.store.errors import SQLITE_ERRORS, FileLost
 
 LOOKUPS_PER_SAMPLE = 32
 """One of this many lookups is observed, because that costs two system calls."""
@@ -77,7 +77,7 @@ class Prefetcher:
 
     def _look_up(self, query: str, keys: Sequence[bytes]) -> None:
         # The real lookup follows, and reports any damage.
-        with suppress(*SQLITE_ERRORS), closing(self._connect()) as connection:
+        with suppress(FileLost, *SQLITE_ERRORS), closing(self._connect()) as connection:
             loaded_bytes = 0
             for key in keys:
                 for row in connection.execute(query, {"key": key}).fetchall():

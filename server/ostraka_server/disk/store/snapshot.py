@@ -7,13 +7,13 @@ import os
 import sqlite3
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ostraka_server import file_system
+from ostraka_server.disk.held_directory import HeldDirectory
 from ostraka_server.disk.store import halving
 from ostraka_server.disk.store.checksums import RECORD_COLUMNS, checked_record
-from ostraka_server.disk.store.errors import SQLITE_ERRORS, DamagedStore, to_store_error, translating_errors
+from ostraka_server.disk.store.errors import SQLITE_ERRORS, DamagedStore, FileLost, to_store_error, translating_errors
 from ostraka_server.disk.store.schema import Owner, adopt, read_applied_slot
 from ostraka_server.disk.store.scrubbing import verify_file
 from ostraka_server.disk.store.verification import verify
@@ -208,22 +208,32 @@ def complete(image: Image, digest: bytes, owner: Owner) -> bool:
     return True
 
 
+def require_path(directory: HeldDirectory) -> None:
+    """Raise FileLost unless SQLite, which opens files by their paths, would find this directory."""
+    try:
+        directory.check_path()
+    except OSError as error:
+        raise FileLost(f"{directory.path} was deleted or moved ({error.strerror})") from error
+
+
 class FileImage:
     """A temporary copy of a store's database in a file. The file is opened separately for each operation."""
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self.name = str(path)
+    def __init__(self, directory: HeldDirectory, file_name: str) -> None:
+        self._directory = directory
+        self.path = directory.path / file_name
+        self.name = str(self.path)
 
     @property
     def size(self) -> int:
-        return self.path.stat().st_size
+        return self._directory.stat(self.path.name).st_size
 
     def read(self, offset: int, length: int) -> bytes:
         with self._opened(os.O_RDONLY) as descriptor:
             return os.pread(descriptor, length, offset)
 
     def write(self, offset: int, data: bytes) -> None:
+        self._directory.check_path()  # A snapshot that SQLite cannot open is not worth receiving.
         with self._opened(os.O_RDWR | os.O_CREAT) as descriptor:
             written = 0
             while written < len(data):
@@ -237,6 +247,7 @@ class FileImage:
             file_system.sync(descriptor)
 
     def open(self) -> sqlite3.Connection:
+        require_path(self._directory)
         return sqlite3.connect(self.path.resolve().as_uri(), uri=True, isolation_level=None)
 
     def close(self, connection: sqlite3.Connection) -> None:
@@ -247,14 +258,15 @@ class FileImage:
             return read_applied_slot(connection, self.name)
 
     def verify(self) -> None:
+        require_path(self._directory)
         verify_file(self.path)
 
     def remove(self) -> None:
-        self.path.unlink(missing_ok=True)
+        self._directory.discard(self.path.name)
 
     @contextmanager
     def _opened(self, flags: int) -> Iterator[int]:
-        descriptor = os.open(self.path, flags | os.O_CLOEXEC, 0o600)
+        descriptor = self._directory.open(self.path.name, flags)
         try:
             yield descriptor
         finally:

@@ -1,4 +1,4 @@
-"""Reads the rows of one revision in the order in which they are stored. `ostraka/backup/export.py` has the rules.
+"""Reads the rows of one revision in the order in which they are stored. `ostraka/backup/_export.py` has the rules.
 
 All functions need the indexed layout, and raise DamagedStore or sqlite3.Error.
 """

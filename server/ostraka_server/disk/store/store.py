@@ -97,6 +97,7 @@ from ostraka_server.values import (
     VALUE,
     VERSION,
     Delta,
+    KeyFilter,
     LeaseIds,
     MachineState,
     PastCursor,
@@ -165,6 +166,8 @@ class Store:
         """An estimate of the total size of the current keys."""
         self.level = 0
         """The shard's feature level (format version) as of the last write to the store."""
+        self.used_bytes = 0
+        """The size of the last checkpoint, excluding the free pages of its file."""
         self.slack_bytes = 0
         """The unused space in the files that `trim` would return to the file system."""
         self.history = HistorySizes(0, has_history=False, is_indexed=False)
@@ -228,9 +231,7 @@ class Store:
 
     def verify(self) -> None:
         """Run the verification that `open` has skipped. This may be called from any thread, like `write`."""
-        with translating_errors(self._name):
-            is_small = _used_bytes(self._writer) <= self._factory.thresholds.verified_bytes
-        verify(self._writer, self._name, scrubs=is_small)
+        verify(self._writer, self._name, scrubs=not self._is_large)
 
     def verified_records(self, *, without: Sequence[bytes]) -> Mapping[bytes, bytes]:
         """Return `records`, and verify that none is missing or outdated. This may be called from any thread."""
@@ -448,13 +449,18 @@ class Store:
         descending: bool = False,
         leases: LeaseIds = NO_LEASES,
         through: int | None = None,
+        key_filter: KeyFilter | None = None,
     ) -> Iterator[Iterator[Sequence[Row]]]:
         """Provide an iterator over batches of the rows in `[start, end)`, in key order and all from one checkpoint.
 
         An `end` of None means that the range is unbounded. `Values` explains `values`. The
-        rows get their lease ids from `leases`. Rows that were written after the revision `through` are skipped.
+        rows get their lease ids from `leases`. Rows that were written after the revision `through` are skipped, and
+        so are those that `key_filter` does not select.
         """
         where, parameters = _range_condition(start, end)
+        if key_filter is not None:
+            where = f"{where} AND (substr(key, -length(:suffix)) = :suffix OR substr(key, :offset + 1) < :below)"
+            parameters |= key_filter._asdict()
         if through is not None:
             where = f"{where} AND mod_revision <= :through"
             parameters["through"] = through
@@ -902,7 +908,7 @@ class Store:
         self._scrub.interrupt("the store must return its unused space: free some disk space")
         with translating_errors(self._name), ignoring_full_disk():
             has_advanced = trimming.trim(self._writer, self._factory, pages_max)
-            self.slack_bytes = trimming.slack_bytes(self._writer, self._factory)
+            self._refresh_sizes()
             return has_advanced and self.has_slack
         return False  # The disk is full.
 
@@ -953,7 +959,7 @@ class Store:
         self.rows = totals.kv.rows + (0 if ledger is None else ledger.keys)
         self.record_rows = totals.record.rows
         self.key_bytes = key_index.key_bytes(self._writer, ledger, totals.kv.rows)
-        self.slack_bytes = trimming.slack_bytes(self._writer, self._factory)
+        self._refresh_sizes()
         if ledger is None:
             return
 
@@ -966,11 +972,9 @@ class Store:
             with self._tables_lock:
                 self._tables = tables
 
-    @property
-    def used_bytes(self) -> int:
-        """The size of the last checkpoint in bytes, excluding the free pages of its file."""
-        with translating_errors(self._name):
-            return _used_bytes(self._reader)
+    def _refresh_sizes(self) -> None:
+        self.used_bytes = _used_bytes(self._writer)
+        self.slack_bytes = trimming.slack_bytes(self._writer, self._factory)
 
     def checkpoint(self) -> int:
         """Sync the store to disk, and return the last log slot that it includes."""
@@ -996,7 +1000,7 @@ class Store:
     def close_writer(self) -> None:
         """Close the store's write connection, after `close_reader`. This may block on disk I/O."""
         self._scrub.interrupt("the store was closed")
-        self._writer.close()
+        self._factory.disconnect(self._writer)
 
     # The queries that the reads share
 

@@ -1,4 +1,4 @@
-"""Computes the row sum (`ostraka/_shared/row_sum.py`) of current rows in SQL, without passing each row to Python.
+"""Computes the row sum (`ostraka/_protocol/row_sum.py`) of current rows in SQL, without passing each row to Python.
 
 No checksum is verified here. A damaged row changes the sum instead.
 """
@@ -9,8 +9,8 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from ostraka._shared import row_sum
-from ostraka._shared.row_sum import INNER_PRIME, OUTER_PRIME, WORD_BYTES
+from ostraka._protocol import row_sum
+from ostraka._protocol.row_sum import INNER_PRIME, OUTER_PRIME, WORD_BYTES
 from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.queries import Tables
 from ostraka_server.disk.store.statements import parts, placeholders, select_columns

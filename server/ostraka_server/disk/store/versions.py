@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from ostraka._shared.batches import batches_by_size
+from ostraka._util.batches import batches_by_size
 from ostraka_server.disk.store import key_index, layout
 from ostraka_server.disk.store.blocks import REFERENCE
 from ostraka_server.disk.store.checksums import check_columns, checked_row, with_crcs

@@ -11,9 +11,9 @@ from collections.abc import Callable, Hashable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
-from ostraka._shared.background import Background
-from ostraka._shared.waiting import Backoff
-from ostraka.clock import Clock, Timer, next_turn
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock, Timer, next_turn
+from ostraka._util.waiting import Backoff
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.watch_pb2 import ChangesResponse
 from ostraka_server.calls.call import Call, await_reply

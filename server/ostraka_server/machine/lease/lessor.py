@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Actor, AgeLeasesRequest
-from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
+from ostraka.v1.kv_pb2 import LeasedPutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
 from ostraka_server.commands.results import LEASE_POSITION_FACTOR, NumbersResult, Rejected
@@ -32,6 +32,7 @@ from ostraka_server.machine.lease.leases import LEASES_MAX, OLDER_LEASES_MAX, Le
 from ostraka_server.machine.lease.locks import WAITERS_MAX, Contender, Lock, Locks, generation_at, token_base_at
 from ostraka_server.machine.lease.overdue import Overdue
 from ostraka_server.machine.lease.owners import has_no_owner, is_restricted, may_manage, may_use, not_the_owner
+from ostraka_server.machine.lease.pending_puts import NO_PENDING_PUTS, PendingPuts
 from ostraka_server.machine.lease.split_cleanup import SplitCleanup
 from ostraka_server.machine.mvcc.deleting import (
     DELETE_BYTES_MAX,
@@ -258,9 +259,7 @@ class Lessor:
         """Like `lease_of`, but interpret the id as a signed 64-bit integer."""
         return int.from_bytes(self.lease_of(row).to_bytes(8), signed=True)
 
-    def lease_for(
-        self, request: LeasedPutRequest, pending: Sequence[tuple[PutRequest, Lease]] = ()
-    ) -> Lease | Rejected:
+    def lease_for(self, request: LeasedPutRequest, pending: PendingPuts = NO_PENDING_PUTS) -> Lease | Rejected:
         """Return the lease that a put names.
 
         Return an error if it is gone, belongs to another user, or cannot hold the key.
@@ -277,9 +276,7 @@ class Lessor:
         size = sum([deleted_bytes(put.key, put.value) for put in puts])
         return _TOO_MANY_BYTES if lease.size + size > DELETE_BYTES_MAX else lease
 
-    def named_lease_for(
-        self, lease_id: int, key: bytes, value: bytes, pending: Sequence[tuple[PutRequest, Lease]]
-    ) -> Lease | Rejected:
+    def named_lease_for(self, lease_id: int, key: bytes, value: bytes, pending: PendingPuts) -> Lease | Rejected:
         """Like `lease_for`, for an update that attaches its key. See `kept_lease_for` for `pending`."""
         lease = self._usable(lease_id)
         return lease if isinstance(lease, Rejected) else self._if_it_fits(lease, key, value, pending)
@@ -290,7 +287,7 @@ class Lessor:
             return no_such_lease(lease_id, has_owners=self.actor is not None and self.actor.enforced)
         return lease if may_use(self.actor, lease.owner) else not_the_owner(self._user, lease.id)
 
-    def kept_lease_for(self, key: bytes, value: bytes, pending: Sequence[tuple[PutRequest, Lease]]) -> Lease | Rejected:
+    def kept_lease_for(self, key: bytes, value: bytes, pending: PendingPuts) -> Lease | Rejected:
         """Return the lease of a key that gets a new value, or an error if the lease cannot hold a longer value.
 
         `pending` has the earlier puts of the same transaction that attach a key to a lease.
@@ -299,17 +296,12 @@ class Lessor:
         assert lease is not None, "a row with a lease id is attached to that lease"
         return self._if_it_fits(lease, key, value, pending)
 
-    def _if_it_fits(
-        self, lease: Lease, key: bytes, value: bytes, pending: Sequence[tuple[PutRequest, Lease]]
-    ) -> Lease | Rejected:
+    def _if_it_fits(self, lease: Lease, key: bytes, value: bytes, pending: PendingPuts) -> Lease | Rejected:
         """Return the lease, or an error if it cannot hold the key with this value in addition to the pending puts."""
         if self.deleter.allows_large:
             if key in lease.keys:
                 return lease
-            units = lease.units + key_units(key)
-            for put, put_lease in pending:
-                if put_lease is lease and put.key not in lease.keys:
-                    units += key_units(put.key)
+            units = lease.units + pending.added_units(lease) + key_units(key)
             return _TOO_MANY_KEYS if units > DELETE_KEYS_MAX else lease
 
         # Below feature level 11, the limit is on the memory of the keys with their values.
@@ -321,9 +313,7 @@ class Lessor:
                 growth += deleted_bytes(put.key, put.value) - lease.keys.get(put.key, 0)
         return _TOO_MANY_BYTES if lease.size + growth > DELETE_BYTES_MAX else lease
 
-    def new_lease_for(
-        self, key: bytes, ttl_ms: int, revision: int, pending: Sequence[tuple[PutRequest, Lease]]
-    ) -> Lease | Rejected:
+    def new_lease_for(self, key: bytes, ttl_ms: int, revision: int, pending: PendingPuts) -> Lease | Rejected:
         """Return a new lease for a key's expiry, or an error if the shard has too many leases.
 
         The lease is not granted until it is passed to `attach`. Its id is a 63-bit hash, so that it is as unlikely to

@@ -84,7 +84,7 @@ class SplitCleanup:
         """Record the marks by which a client can later detect that the lease has ended in the other shard.
 
         A copy that holds a lock, or that a put created, can disappear while the lease lives, so it is not confirmed.
-        A copy that names its own shard is *derived*. `ostraka/_leases/protocol.py` describes how clients use the marks.
+        A copy that names its own shard is *derived*. `ostraka/_protocol/leases.py` describes how clients use the marks.
         """
         key_range = self._key_range
         loses_lock = bool(lease.lock) and not key_range.has(lease.lock)

@@ -45,6 +45,8 @@ class ChangeQuery(NamedTuple):
     """Whether the requested range continues beyond `end`, in another shard."""
     write_order: bool = False
     """Whether the page must have its `orders`."""
+    times: bool = False
+    """Whether the response must have the time of each change."""
 
     @property
     def first(self) -> Place:

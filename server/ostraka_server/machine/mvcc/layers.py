@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
 
-from ostraka._shared import row_sum
+from ostraka._protocol import row_sum
 from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
@@ -28,6 +28,7 @@ from ostraka_server.values import (
     MOD,
     STORED,
     VALUE,
+    KeyFilter,
     MachineState,
     PastFields,
     Row,
@@ -240,6 +241,7 @@ class Layers:
         values: Values,
         descending: bool = False,
         revision: int | None = None,
+        key_filter: KeyFilter | None = None,
     ) -> Iterator[Iterator[Row]]:
         """Provide a lazy iterator over the rows of `[start, end)` at `revision`, or over the current rows.
 
@@ -248,10 +250,18 @@ class Layers:
         are missing. `RowsAt` adds them.
         """
         # A stored row whose lease has changed gets a wrong lease id here, but an overlay hides that row.
-        stored = self.base.scan(start, end, values=values, descending=descending, leases=self.leases, through=revision)
+        stored = self.base.scan(
+            start,
+            end,
+            values=values,
+            descending=descending,
+            leases=self.leases,
+            through=revision,
+            key_filter=key_filter,
+        )
         with stored as batches:
             for overlay in reversed(self.overlays()):
-                changes = overlay.scan(start, end, revision, descending=descending)
+                changes = overlay.scan(start, end, revision, descending=descending, key_filter=key_filter)
                 if overlay.large_deletes and values is not False:  # A checksum also needs the real value.
                     changes = self._with_values(overlay, changes)
                 if values is not True:  # The scan returns checksums or empty values.
@@ -397,4 +407,4 @@ def _with_shown_values(
         if row is None:
             yield key, None
         else:
-            yield key, row._replace(value=shown_value(row.value, values))
+            yield key, row_of((key, shown_value(row.value, values), *row[2:]))  # `_replace` is slower.

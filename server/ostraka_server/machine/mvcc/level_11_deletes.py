@@ -4,18 +4,12 @@ Release 0.4 exempts such a delete while the first step of its entry has budget l
 that a replica has flushed as soon as the entry has deleted a range, so two replicas of 0.4 can reach different results.
 From level 12 on, every delete of a single key is exempt, and nothing here is used.
 
-Rule 1. At level 11, the budget is charged for the rows that exist, as if all of them were flushed. The result equals
+At level 11, the budget is charged for the rows that exist, as if all of them were flushed. The result equals
 that of 0.4 wherever all replicas of 0.4 agree, and is the same on all replicas of later releases.
-Rule 2. Below level 12, a leader proposes no command whose result depends on that budget after a range delete.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from google.protobuf.message import Message
-
-from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import DeleteRequest
 from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.machine.mvcc.budget import ScanBudget
@@ -62,33 +56,3 @@ class Exemption:
         cost = keys * EXEMPT_ROW_BYTES + size
         if not keys or cost <= self._bytes_left:
             self._bytes_left -= cost
-
-
-def made_deterministic(data: bytes) -> bytes:
-    """Return an equivalent of a serialized command on which all replicas of 0.4 agree.
-
-    A delete that returns one key, and follows a range delete, becomes a delete of the range that has only that key.
-    Every release counts a range toward the limits.
-    """
-    command = Command.FromString(data)
-    follows_range = False
-    is_changed = False
-    for request in _deletes_in(command):
-        if request.range_end:
-            follows_range = True
-        elif follows_range and request.prev_kv:
-            request.range_end = request.key + b"\0"
-            is_changed = True
-    return command.SerializeToString() if is_changed else data
-
-
-def _deletes_in(message: Message) -> Iterator[DeleteRequest]:
-    """Yield the deletes inside a message. Those of one branch of a transaction are in the order of their execution."""
-    if isinstance(message, DeleteRequest):
-        yield message
-        return
-    for field, value in message.ListFields():
-        if field.message_type is not None:
-            inner_messages = value if field.is_repeated else (value,)
-            for inner in inner_messages:
-                yield from _deletes_in(inner)

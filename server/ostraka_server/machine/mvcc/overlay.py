@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from sortedcontainers import SortedList
 
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Unknown
-from ostraka_server.values import END, KEY, LEASE, MOD, ORDER_KEY, PastFields, Row, row_of
+from ostraka_server.values import END, KEY, LEASE, MOD, ORDER_KEY, KeyFilter, PastFields, Row, row_of
 
 ROW_OVERHEAD_BYTES = 400
 """The estimated memory of one changed row in bytes, apart from its key and value: Python objects and container entries.
@@ -156,16 +156,24 @@ class Overlay:
         return row_of(last[:END]) if revision < last[END] else None
 
     def scan(
-        self, start: bytes, end: bytes | None, revision: int | None = None, *, descending: bool = False
+        self,
+        start: bytes,
+        end: bytes | None,
+        revision: int | None = None,
+        *,
+        descending: bool = False,
+        key_filter: KeyFilter | None = None,
     ) -> Iterator[tuple[bytes, Row | None]]:
         """Yield (key, row) for the changed keys in `[start, end)`, now or at `revision`.
 
         The row is None for a deleted key. A key is skipped if only the lower layers know its row at that revision.
         """
         rows = self.rows
+        all_keys = self.keys(start, end, descending)
+        keys = all_keys if key_filter is None else key_filter.select(all_keys)
         if revision is None:
-            return ((key, rows[key]) for key in self.keys(start, end, descending))
-        known = ((key, self.at(key, revision)) for key in self.keys(start, end, descending))
+            return ((key, rows[key]) for key in keys)
+        known = ((key, self.at(key, revision)) for key in keys)
         return ((key, row) for key, row in known if row is not UNKNOWN)
 
     def added(self, start: bytes, end: bytes | None, revision: int | None = None) -> int:

@@ -7,7 +7,9 @@ the whole range.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import heapq
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import attrgetter
 from typing import Any, Protocol
 
 from sortedcontainers import SortedKeyList
@@ -28,8 +30,8 @@ from ostraka_server.commands.results import RangeResult
 from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.scan_limit import ScanLimit
-from ostraka_server.machine.mvcc.walk import FIRST_KEYS, Walk
-from ostraka_server.values import Row
+from ostraka_server.machine.mvcc.walk import FIRST_KEYS, WINDOW_ROWS_MAX, Walk
+from ostraka_server.values import KeyFilter, Row
 
 ROW_ENCODING_BYTES = 40
 """An upper bound on the encoded size of a row with a lease, apart from its key and value, for revisions below 2**35.
@@ -43,9 +45,9 @@ Order = Callable[[Row], Any]
 
 ORDERS: dict[SortTarget.ValueType, Callable[[Any], Any]] = {
     BY_KEY: lambda row: row.key,
-    BY_VERSION: lambda row: (row.version, row.key),
-    BY_CREATE_REVISION: lambda row: (row.create_revision, row.key),
-    BY_MOD_REVISION: lambda row: (row.mod_revision, row.key),
+    BY_VERSION: attrgetter("version", "key"),
+    BY_CREATE_REVISION: attrgetter("create_revision", "key"),
+    BY_MOD_REVISION: attrgetter("mod_revision", "key"),
     BY_VALUE: lambda row: (row.value, row.key),
 }
 """Maps each sort target of a range read to its sort key function for a `Row` or `KeyValue`. Ties are ordered by key."""
@@ -91,7 +93,8 @@ def response_bytes(row: Row) -> int:
 def needs_scan(request: RangeRequest) -> bool:
     """Return whether a sort order, a filter or the count may make the request scan more rows than it returns."""
     counts = bool(request.range_end) and not request.without_count
-    return counts or request.sort_target != BY_KEY or _filter(request) is not None
+    is_filtered = _filter(request) is not None or request.HasField("key_filter")
+    return counts or is_filtered or request.sort_target != BY_KEY
 
 
 def read(rows: Rows, request: RangeRequest, bytes_max: int, limit: ScanLimit | None = None) -> RangeResult:
@@ -109,11 +112,14 @@ class RangeScan:
     `without_count`.
     """
 
-    def __init__(self, request: RangeRequest, bytes_max: int, limit: ScanLimit | None = None) -> None:
+    def __init__(
+        self, request: RangeRequest, bytes_max: int, limit: ScanLimit | None = None, *, uses_hints: bool = False
+    ) -> None:
         """Set up a range read that is executed in steps.
 
         The request must already have been validated (`CommandSpec.check`). Its revision field is ignored. `limit` is
         charged only for the rows and keys that exist at the revision, so its use is the same on every replica.
+        `uses_hints` applies `key_filter`, which an entry must not do, because older replicas ignore it.
         """
         self._request = request
         self._scan_limit = limit
@@ -123,12 +129,19 @@ class RangeScan:
         self._page = _page(request, bytes_max)
         self._only_counts = request.count_only
         """Whether the page needs no more rows, so that the rest of the range is only counted."""
+        self._is_sparse = False
+        """Whether the walk skips most keys, so that its windows should be large."""
         if request.count_only:
             self._walk = Walk(None if request.without_count else self._bounds)
         else:
             values = request.sort_target == BY_VALUE or not request.keys_only
             keys = request.limit + 1 if request.limit else FIRST_KEYS  # One further row shows whether there are more.
-            self._walk = Walk(self._bounds, values=values, descending=self._is_backwards, keys=keys)
+            key_filter = _key_filter(request) if uses_hints else None
+            self._is_sparse = key_filter is not None
+            keys = WINDOW_ROWS_MAX if self._is_sparse else keys
+            self._walk = Walk(
+                self._bounds, values=values, descending=self._is_backwards, keys=keys, key_filter=key_filter
+            )
 
     def advance(self, rows: Rows, budget: ScanBudget) -> RangeResult | None:
         """Continue for as much work as `budget` allows. Return the result if it is complete, or else None.
@@ -150,21 +163,24 @@ class RangeScan:
     def _add(self, found: Sequence[Row]) -> None:
         """Add scanned rows to the response. If it becomes full, begin to count the rest of the range."""
         matches = _filter(self._request)
-        add = self._page.add
-        scan_limit = self._scan_limit
-        for index, row in enumerate(found):
-            is_wanted = matches is None or matches(row)
-            if is_wanted and not add(row):
-                self._key_count += index
-                self._count_from(row.key)
-                return
-            if scan_limit is not None:
-                scan_limit.charge_row(row)
+        rejected = self._page.add(found if matches is None else filter(matches, found))
+        if rejected is not None:
+            found = found[: found.index(rejected)]
+        if self._scan_limit is not None:
+            self._scan_limit.charge_rows(found)
         self._key_count += len(found)
+        if rejected is not None:
+            self._count_from(rejected.key)
+            return
 
         # The next window would be twice as large as the last, even if the page lacks only one row.
         missing = self._request.limit + 1 - self._key_count
-        if 0 < missing <= len(found) and matches is None and self._request.sort_target == BY_KEY:
+        if (
+            0 < missing <= len(found)
+            and matches is None
+            and not self._is_sparse
+            and self._request.sort_target == BY_KEY
+        ):
             self._walk.expect(2 * missing)
 
     def _count_from(self, key: bytes) -> None:
@@ -194,8 +210,8 @@ class _Page(Protocol):
     def more(self) -> bool:
         """Whether the range has more matching rows than fit in this page of the response."""
 
-    def add(self, row: Row) -> bool:
-        """Offer a row in scan order. Return False if the page is complete, in which case the row was not added."""
+    def add(self, rows: Iterable[Row]) -> Row | None:
+        """Offer rows in scan order. If that completes the page, return the first row that was not added."""
 
     def __iter__(self) -> Iterator[Row]: ...
 
@@ -215,13 +231,14 @@ class _FirstRows:
         self._bytes_left = bytes_max
         self._rows: list[Row] = []
 
-    def add(self, row: Row) -> bool:
-        self._bytes_left -= response_bytes(row)
-        if self._rows and (len(self._rows) == self._limit or self._bytes_left < 0):
-            self.more = True
-            return False
-        self._rows.append(row)
-        return True
+    def add(self, rows: Iterable[Row]) -> Row | None:
+        for row in rows:
+            self._bytes_left -= response_bytes(row)
+            if self._rows and (len(self._rows) == self._limit or self._bytes_left < 0):
+                self.more = True
+                return row
+            self._rows.append(row)
+        return None
 
     def __iter__(self) -> Iterator[Row]:
         return iter(self._rows)
@@ -244,12 +261,20 @@ class _TopRows:
     def more(self) -> bool:
         return self._cutoff is not None
 
-    def add(self, row: Row) -> bool:
+    def add(self, rows: Iterable[Row]) -> None:
+        if self._limit:
+            # Only the best rows can enter the page, and one further row shows that there are more.
+            best = heapq.nlargest if self._descending else heapq.nsmallest
+            rows = best(self._limit + 1, rows, key=self._order)
+        for row in rows:
+            self._add_row(row)
+
+    def _add_row(self, row: Row) -> None:
         rank = self._order(row)
         if self._cutoff is not None:
             is_beyond_cutoff = rank < self._cutoff if self._descending else rank > self._cutoff
             if is_beyond_cutoff:
-                return True  # Skip the row even if it would fit, because a page must have no gaps.
+                return  # Skip the row even if it would fit, because a page must have no gaps.
 
         self._rows.add(row)
         self._size += response_bytes(row)
@@ -257,13 +282,18 @@ class _TopRows:
             dropped = self._rows.pop(0 if self._descending else -1)
             self._size -= response_bytes(dropped)
             self._cutoff = self._order(dropped)
-        return True
 
     def _is_overfull(self) -> bool:
         return self._size > self._bytes_max or 0 < self._limit < len(self._rows)
 
     def __iter__(self) -> Iterator[Row]:
         return reversed(self._rows) if self._descending else iter(self._rows)
+
+
+def _key_filter(request: RangeRequest) -> KeyFilter | None:
+    """Return the request's filter of keys, unless it selects all keys or the skipped ones would have to be counted."""
+    hint = request.key_filter
+    return KeyFilter(hint.suffix, hint.offset, hint.below) if hint.suffix and request.without_count else None
 
 
 def _filter(request: RangeRequest) -> Callable[[Row], bool] | None:

@@ -18,7 +18,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
-from ostraka._shared.wall_times import SKEW_MS_MAX, is_unambiguous
+from ostraka._protocol.wall_times import SKEW_MS_MAX, is_unambiguous
 from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import Moments as StoredMoments
 

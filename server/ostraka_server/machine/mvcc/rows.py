@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 from ostraka_server.values import (
     NO_LEASES,
+    KeyFilter,
     LeaseIds,
     MachineState,
     PastCursor,
@@ -115,11 +116,12 @@ class Base(Protocol):
         descending: bool = False,
         leases: LeaseIds = NO_LEASES,
         through: int | None = None,
+        key_filter: KeyFilter | None = None,
     ) -> AbstractContextManager[Iterator[Sequence[Row]]]:
         """Provide a lazy iterator over the checkpoint's rows in [start, end), in non-empty batches.
 
         Values are empty unless `values` is set. The rows get their lease ids from `leases`. Rows that were written
-        after the revision `through` are skipped.
+        after the revision `through` are skipped, and so are those that `key_filter` does not select.
         """
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:

@@ -6,7 +6,7 @@ never the work that one replica needs to find them. `budget.py` measures that wo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from ostraka_server.values import Row
 
@@ -32,6 +32,11 @@ class ScanLimit:
     def charge_row(self, row: Row) -> None:
         """Charge one row that was read. A long row counts as several."""
         self._keys_left -= _KEYS_PER_ROW + (len(row.key) + len(row.value)) // _BYTES_PER_KEY
+
+    def charge_rows(self, rows: Sequence[Row]) -> None:
+        """Charge each of these rows as `charge_row` does."""
+        for_sizes = sum([(len(row.key) + len(row.value)) // _BYTES_PER_KEY for row in rows])
+        self._keys_left -= _KEYS_PER_ROW * len(rows) + for_sizes
 
     def charge_count(self, keys: int) -> None:
         """Charge keys that were only counted."""

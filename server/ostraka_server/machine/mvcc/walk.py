@@ -21,7 +21,7 @@ from math import inf
 from typing import Any
 from weakref import proxy
 
-from ostraka._shared import row_sum
+from ostraka._protocol import row_sum
 from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ROW_COST, ROW_S, WINDOW_KEY_COST, ScanBudget
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
@@ -31,6 +31,7 @@ from ostraka_server.values import (
     KEY,
     VALUE,
     Bounds,
+    KeyFilter,
     PastFields,
     Row,
     RowSum,
@@ -110,9 +111,19 @@ class Walk:
     """
 
     def __init__(
-        self, bounds: Bounds | None, *, values: Values = False, descending: bool = False, keys: int = FIRST_KEYS
+        self,
+        bounds: Bounds | None,
+        *,
+        values: Values = False,
+        descending: bool = False,
+        keys: int = FIRST_KEYS,
+        key_filter: KeyFilter | None = None,
     ) -> None:
-        """Set up a walk. `keys` is the number of rows that the caller expects to need."""
+        """Set up a walk. `keys` is the number of rows that the caller expects to need.
+
+        With `key_filter`, `read` skips the other keys, except for some that only the history has.
+        """
+        self._key_filter = key_filter
         self.rest = bounds
         """The part of the range whose rows have not been returned or counted yet, or None once the walk has ended."""
         self._values = values
@@ -209,7 +220,8 @@ class Walk:
 
     def _read_window(self, rows: Rows, rest: Bounds) -> tuple[list[Row], Bounds | None]:
         """Return the first rows of `rest`, except those in the checkpoint's history, and the remaining keys."""
-        window, beyond = self._next_window(rows, rest, counts=False)
+        key_filter = self._key_filter
+        window, beyond = self._next_window(rows, rest, counts=key_filter is not None)
         if window is None:
             return [], beyond
 
@@ -217,7 +229,11 @@ class Walk:
         descending = self._descending
         scan: AbstractContextManager[Iterator[Row]]
         if isinstance(rows, RowsAt):
-            scan = rows.layers.scan(*window, values=values, descending=descending, revision=rows.revision)
+            scan = rows.layers.scan(
+                *window, values=values, descending=descending, revision=rows.revision, key_filter=key_filter
+            )
+        elif isinstance(rows, Layers):
+            scan = rows.scan(*window, values=values, descending=descending, key_filter=key_filter)
         else:
             scan = rows.scan(*window, values=values, descending=descending)
 

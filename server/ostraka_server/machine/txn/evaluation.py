@@ -195,7 +195,7 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
             put = write.leased_put.put
             lease = lessor.leases.get(write.leased_put.lease)
             if lease is not None:
-                workspace.leased_puts.append((put, lease))
+                workspace.leased_puts.add(put, lease)
                 workspace.put(put.key, put.value, lease.id)
                 continue
 
@@ -295,7 +295,7 @@ class _Execution:
         lease = self._lessor.lease_for(request, self._workspace.leased_puts)
         if isinstance(lease, Rejected):
             raise Abort(lease)
-        self._workspace.leased_puts.append((request.put, lease))
+        self._workspace.leased_puts.add(request.put, lease)
         return self._put(request.put, lease.id)
 
     def _update(self, request: UpdateRequest) -> UpdateResult:
@@ -318,7 +318,7 @@ class _Execution:
         if lease is not None:
             if workspace.staged_leases:  # A duplicate of this part has already chosen the leases.
                 lease = workspace.staged_leases.get(key, lease)
-            workspace.leased_puts.append((PutRequest(key=key, value=value), lease))
+            workspace.leased_puts.add(PutRequest(key=key, value=value), lease)
 
         lease_id = 0 if lease is None else lease.id
         prev = workspace.put(key, value, lease_id)

@@ -36,7 +36,7 @@ from ostraka.v1.transaction_pb2 import (
     ResolveRequest,
     StageRequest,
 )
-from ostraka_server.commands.members import committed_parts, keys_if_share, shares_of
+from ostraka_server.commands.members import committed_parts, dated, keys_if_share, shares_of
 from ostraka_server.commands.results import (
     BatchResult,
     CommitResult,
@@ -52,7 +52,7 @@ from ostraka_server.commands.spans import of_part, of_transaction
 from ostraka_server.commands.txn_validation import keys_if_simple
 from ostraka_server.commands.validation import check_part
 from ostraka_server.levels import Level
-from ostraka_server.machine.claims import Claim, claims_in, claims_of_share, leases_in, of_lease
+from ostraka_server.machine.claims import Claim, claims_in, claims_of_share, leases_in, of_lease, written_keys_in
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Lessor
@@ -60,6 +60,7 @@ from ostraka_server.machine.mvcc.deleting import RowsToDelete
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.stepwise import Steps
+from ostraka_server.machine.mvcc.timeline import Timeline
 from ostraka_server.machine.mvcc.write_order import encode_order
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.evaluation import (
@@ -104,6 +105,7 @@ class Participant:
         layers: Layers,
         lessor: Lessor,
         staging: Staging,
+        timeline: Timeline,
         rows_at: Callable[[int], Rows | Rejected],
     ) -> None:
         self._key_range = key_range
@@ -111,6 +113,7 @@ class Participant:
         self._layers = layers
         self._lessor = lessor
         self._staging = staging
+        self._timeline = timeline
         self._rows_at = rows_at
         self._budget_slot = 0
         self._budget = step_budget()
@@ -278,7 +281,7 @@ class Participant:
         if stage is None:
             lease_claims = self._grant_new_leases(workspace, digest)
             writes = staged_writes(part.operations, workspace)
-            stage = Stage(attempt, self._group, self.slot, (*wanted, *lease_claims), writes)
+            stage = Stage(attempt, self._group, self.slot, (*wanted, *lease_claims), writes, time=self._timeline.now)
             self._staging.stage(stage)
         digest.stage(b"staged", stage.name)
         return StagedResult(revision, self._group, self.slot, executed.held, executed.results), revision
@@ -315,7 +318,7 @@ class Participant:
         stage = self._staged_by_this_entry(request.attempt)
         if stage is None:
             claimed = claims_if_failed(claims_in(of_part(request.part)))
-            stage = Stage(request.attempt, self._group, self.slot, claimed, writes=[])
+            stage = Stage(request.attempt, self._group, self.slot, claimed, writes=[], time=self._timeline.now)
             self._staging.stage(stage)
         digest.stage(b"staged", stage.name)
         digest.reject(error.reason)
@@ -359,7 +362,8 @@ class Participant:
                 claimed.update((claim.start, claim) for claim in wanted)
                 staged_revision = max(staged_revision, workspace.revision)
 
-        stage = Stage(request.attempt, self._group, self.slot, tuple(claimed.values()), writes, write_members)
+        time = self._timeline.now
+        stage = Stage(request.attempt, self._group, self.slot, tuple(claimed.values()), writes, write_members, time)
         self._staging.stage(stage)
         digest.stage(b"staged", stage.name)
         staged = StagedResult(staged_revision, self._group, self.slot, (), list(results.values()), tuple(results))
@@ -424,10 +428,11 @@ class Participant:
 
         digest.stage(b"commits", name_of(attempt))
         revision = yield from self._write(workspace, digest)
+        time = self._timeline.now
         if request.staged:
             # With this record, the other shards learn the outcome even if the coordinator crashes.
-            self._staging.commit(attempt, list(request.staged))
-        return CommitResult(revision, attempt, executed.results, request.others), revision
+            self._staging.commit(attempt, dated(request.staged, time))
+        return CommitResult(revision, attempt, executed.results, request.others, time=time), revision
 
     def _commit_batch(self, request: CommitRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Execute the anchor's share of each member of a batch, which commits the member if that share succeeds."""
@@ -438,10 +443,11 @@ class Participant:
         by_member = zip(shares, outcomes, strict=True)
         results = {member: outcome for member, outcome in by_member if type(outcome) is TxnResult}
 
+        time = self._timeline.now
         if request.staged:
             committed = [member for member, result in results.items() if result.succeeded]
-            self._staging.commit(attempt, committed_parts(request, committed))
-        return CommitResult(revision, attempt, list(results.values()), request.others, tuple(results)), revision
+            self._staging.commit(attempt, dated(committed_parts(request, committed), time))
+        return CommitResult(revision, attempt, list(results.values()), request.others, tuple(results), time), revision
 
     def resolve(self, request: ResolveRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Apply or discard the parts that an attempt has staged here, and release their claims.
@@ -453,10 +459,15 @@ class Participant:
             staged = committed.get((stage.group, stage.slot))
             if staged is not None:
                 # Each member of a batch gets a revision of its own.
+                revision_before = revision
                 for writes in stage.committed_writes(staged):
                     workspace = Workspace(self._layers, revision)
                     yield from apply_staged(writes, workspace, self._lessor)
                     revision = yield from self._write(workspace, digest)
+                if revision > revision_before:
+                    # A commit has no time if its anchor was still at an earlier feature level.
+                    time = max(staged.time, stage.time)
+                    self._timeline.note_resolved(time, revision, written_keys_in(stage.claimed))
 
             digest.stage(b"ended", stage.name)
             self._staging.end(stage)

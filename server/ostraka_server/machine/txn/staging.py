@@ -7,7 +7,7 @@ parts. `coordination/txn/DESIGN.md` has the rules of the protocol.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from struct import Struct
 
@@ -47,6 +47,8 @@ class Stage:
     """The writes to apply once the transaction is known to have committed."""
     members: Sequence[int] = ()
     """For a batch, the index of the transaction to which each write belongs."""
+    time: int = 0
+    """The shard's logical time at the stage. The commit is not earlier."""
 
     @property
     def name(self) -> bytes:
@@ -109,7 +111,7 @@ class Staging:
             claimed = [Claim(claim.start, claim.end, claim.writes) for claim in record.claims]
             writes = list(record.writes)
             members = list(record.members)
-            stages.append(Stage(record.attempt, record.group, record.slot, claimed, writes, members))
+            stages.append(Stage(record.attempt, record.group, record.slot, claimed, writes, members, record.time))
         for stage in sorted(stages, key=lambda stage: (stage.slot, stage.name)):
             self._index_and_claim(stage)
 
@@ -139,6 +141,7 @@ class Staging:
             return None
         record = StagedPart(attempt=stage.attempt, writes=stage.writes, group=stage.group, slot=stage.slot)
         record.members.extend(stage.members)
+        record.time = stage.time
         for claim in stage.claimed:
             record.claims.add(**claim._asdict())
         return record.SerializeToString()
@@ -179,6 +182,10 @@ class Staging:
     def of(self, attempt: Attempt) -> Sequence[Stage]:
         """Return this shard's staged parts of an attempt."""
         return tuple(self._stages_by_attempt.get(name_of(attempt), ()))
+
+    def blocking(self, wanted: Iterable[Claim]) -> Iterator[Stage]:
+        """Yield the staged parts whose claims conflict with `wanted`. A part may repeat."""
+        return map(self.stages.__getitem__, self.claims.rivals(wanted))
 
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         """Record that a cross-shard transaction attempt has committed, and that other shards must apply these parts."""

@@ -10,8 +10,8 @@ from operator import itemgetter
 
 from sortedcontainers import SortedDict
 
-from ostraka.v1.kv_pb2 import PutRequest
 from ostraka_server.machine.lease.leases import Lease
+from ostraka_server.machine.lease.pending_puts import PendingPuts
 from ostraka_server.machine.mvcc.deleting import RowsToDelete
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Rows, Unknown, row_put
 from ostraka_server.overlay_merge import merge_overlay
@@ -37,7 +37,7 @@ class Workspace(Rows):
         """The ranges of large deletes, whose keys are too many to be added to `_changes` or to be skipped singly."""
         self.writes: list[Write] = []
         """The transaction's buffered puts and deletes, in execution order."""
-        self.leased_puts: list[tuple[PutRequest, Lease]] = []
+        self.leased_puts = PendingPuts()
         """The transaction's puts that name a lease, each with the lease to which its key is attached on commit."""
         self.staged_leases: Mapping[bytes, Lease] | None = None
         """The leases by key that a duplicate of this part of a cross-shard transaction has chosen already, if any."""

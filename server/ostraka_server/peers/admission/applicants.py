@@ -7,10 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from ostraka._shared.releases import release_of_level
-from ostraka.clock import Clock
+from ostraka._protocol.releases import release_of_level
+from ostraka._util.clock import Clock
 from ostraka_server.config import Address
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.membership.roster import Applicant, Roster
@@ -63,13 +62,9 @@ class Applicants:
         if not rejection and (before is None or before.record != sender):
             if self._log_limiter.is_due(sender.name):
                 log.info("a node asks to join", extra=fields(node=sender.name, address=sender.contact.replica_address))
-            self.notify()
+            for listener in self.listeners:
+                listener()
         return problem
-
-    def notify(self) -> None:
-        """Call the listeners."""
-        for listener in self.listeners:
-            listener()
 
     def _add(self, greeting: Greeting, rejection: str) -> str:
         """Add or replace an applicant's entry unless the list is full, and return its problem or an empty string."""
@@ -131,8 +126,8 @@ class Applicants:
         """Return the problem that an applicant's Hello shows, or an empty string."""
         record = greeting.sender
         contact = record.contact
-        level = greeting.hello.feature_level or Level.FIRST
-        needed = max(Level.MEMBERSHIP, self._levels.cluster_level)
+        level = greeting.hello.feature_level
+        needed = self._levels.cluster_level
         if level < needed:
             return (
                 f"the release of node {record.name} is too old: it runs {release_of_level(level)}, but joining needs "

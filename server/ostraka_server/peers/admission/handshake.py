@@ -4,6 +4,7 @@ Rule 1: a peer is accepted only if it is the admitted node with its name (`stand
 Rule 2: no message is accepted from a node whose log has been rolled back (`seen_logs.py`).
 Rule 3: a node that learns that it must not continue stops, and reports the reason.
 Rule 4: a node that does not support the cluster's feature level is excluded (`member_levels.py`).
+Nothing is learned from a node that does not support the level `MINIMUM` (`hellos.py`).
 Rule 5: while a peer is connected, a process with the same identity and other addresses is rejected.
 """
 
@@ -15,7 +16,7 @@ from contextlib import suppress
 from random import Random
 from typing import NoReturn
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.config import Address, Config
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
 from ostraka_server.disk.directory.storage import Storage
@@ -75,8 +76,6 @@ class Handshake:
             self._record.close()
             raise NodeRemoved(config.node, storage.path)
 
-        if config.join:
-            self.roster.with_join.add(self.roster.own.id)
         self.applicants = Applicants(self.roster, self.levels, hears, clock)
         self.roster.listeners.append(self.applicants.refresh)
         self.contributors: list[Callable[[wire.Hello], None]] = []
@@ -161,10 +160,10 @@ class Handshake:
             cluster_level=self.levels.cluster_level,
             asked_level=self.levels.requested_level,
             asked_without=sorted(self.levels.excluded_nodes),
-            sends_reports=True,
+            sends_reports=True,  # Release 0.9 expects no reports without it.
             directory=directory.encode() if directory.is_stored else b"",
             addresses=addresses,
-            joins=bool(self._config.join) or application is not None,
+            joins=True,  # Otherwise release 0.9 would form a cluster with this node, without `ostraka init`.
             problem=application.problem if application else "",
             found_cluster=application.cluster if application else 0,
             free_bytes=application.free_bytes if application else None,
@@ -190,11 +189,6 @@ class Handshake:
         self._accepted[sender.name] = sender
 
         self.book.receive_greeting(greeting)
-        if hello.joins:
-            self.roster.with_join.add(sender.id)
-        else:
-            self.roster.with_join.discard(sender.id)
-
         self._check_levels(sender.name, hello)
         self.seen_logs.receive_greeting(greeting)
         self._check_own_log()
@@ -209,14 +203,6 @@ class Handshake:
     def is_peer(self, peer: NodeRecord) -> bool:
         """Return whether a peer that was accepted earlier still is."""
         return self.standing.is_peer(peer)
-
-    def must_identify(self, node: str) -> bool:
-        """Return whether a connection to `node` may be used only after the node has responded with its Hello.
-
-        Until a directory is stored, the node may run an older release, which does not respond. It must then identify
-        itself only if another process uses its name while the admitted node is not connected.
-        """
-        return self.roster.directory.is_stored or (node in self.roster.applicants and not self._hears(node))
 
     def on_connected(self, node: str, address: Address) -> None:
         """Record that a peer has identified itself at this address."""
@@ -271,8 +257,6 @@ class Handshake:
         has_advanced = (standing.announcement, standing.application) != (announcement_before, application_before)
         if has_advanced:
             self.book.refresh(has_changed=True)
-            if standing.application is not None:
-                self.applicants.notify()
         self._report_progress()
 
     def _is_from_namesake_cluster(self, greeting: hellos.Greeting) -> bool:

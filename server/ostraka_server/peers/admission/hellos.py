@@ -10,10 +10,11 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
+from ostraka._protocol.releases import release_of_level
 from ostraka_server.config.parsers import Address, is_name, is_wildcard
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SHARDS
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST, MINIMUM, Level
 from ostraka_server.membership.directory import Contact, Directory, MalformedDirectory, NodeRecord
 from ostraka_server.paxos.formation import Announcement, FormationStage, Identity, PeerRejected
 from ostraka_server.peers.admission.identities import identity_of, record_of
@@ -49,11 +50,6 @@ class Greeting:
         """The ID of the sender's cluster, or 0 if the sender has not recorded the founders."""
         return cluster_id(self.announcement.members) if self.announcement.members else 0
 
-    @property
-    def supports_joining(self) -> bool:
-        """Whether the sender's release supports changes of membership."""
-        return self.hello.feature_level >= Level.MEMBERSHIP
-
 
 def parse(hello: wire.Hello) -> Greeting:
     """Validate a Hello. Raises PeerRejected."""
@@ -71,6 +67,9 @@ def parse(hello: wire.Hello) -> Greeting:
         raise _malformed("has an invalid cluster name or node name")
 
     announcement = _announcement(hello)
+    if hello.feature_level < MINIMUM:
+        raise _too_old(announcement.identity.node, hello.feature_level or Level.FIRST)
+
     contact = valid_contact(Contact(hello.replica_address, hello.client_address, hello.http_address, hello.zone))
     sender = record_of(announcement.identity, contact)
     directory = _directory(hello.directory, announcement) if hello.directory else None
@@ -118,6 +117,16 @@ def _parse_address(text: str) -> Address | None:
         return Address.parse(text)
     except ValueError:
         return None
+
+
+def _too_old(node: str, level: int) -> PeerRejected:
+    """Build the error for a peer of an unsupported release. It also appears in the log of that peer."""
+    previous = release_of_level(MINIMUM)
+    current = release_of_level(HIGHEST)
+    return PeerRejected(
+        f"node {node} runs {release_of_level(level)}, but {current} works only with nodes of {previous} or later: "
+        f"either upgrade all nodes to {previous} first, or stop all nodes and install {current} on each of them"
+    )
 
 
 def _announcement(hello: wire.Hello) -> Announcement:

@@ -32,7 +32,7 @@ def first_directory(founders: Iterable[Identity], members: Iterable[Member]) -> 
 def log_key(identity: Identity, founders: Collection[Identity]) -> str:
     """Return the key under which the rollback guard tracks a node's log.
 
-    A founder's key is its name, as in older releases. Other keys include the ID, because the name may be reused.
+    A founder's key is its name. Other keys include the ID, because the name may be reused.
     """
     if not founders or identity in founders:
         return identity.node

@@ -5,10 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from ostraka.clock import Clock
+from ostraka._protocol.health.reports import INIT_COMMAND
+from ostraka._util.clock import Clock
 from ostraka_server.config import Address
-from ostraka_server.levels import Level
-from ostraka_server.paxos.formation import replacement_after_upgrade
 from ostraka_server.peers.admission.hellos import Greeting, dialable
 
 EXPIRY_S: Final = 5.0
@@ -18,13 +17,16 @@ CLUSTERS_MAX: Final = 8
 ADDRESSES_MAX: Final = 256
 FAILURES_SHOWN: Final = 5
 
+_INIT_REMEDY: Final = (
+    f": if it has had data, check its data directory and its volume; to form a new, empty cluster, run `{INIT_COMMAND}`"
+)
+
 
 @dataclass(slots=True)
 class _Cluster:
     """A running cluster, as its nodes describe it."""
 
     heard_at: float = 0.0
-    level: int = 0
     version: int = 0
     """The version of the newest directory that was received, or 0 if there was none."""
     names: frozenset[str] = frozenset()
@@ -79,9 +81,6 @@ class Application:
 
         cluster = clusters.setdefault(greeting.cluster, _Cluster())
         cluster.heard_at = self._clock.now()
-        cluster.level = max(cluster.level, greeting.hello.cluster_level)
-        if greeting.directory is not None:  # A directory is stored only from this level on.
-            cluster.level = max(cluster.level, Level.MEMBERSHIP)
         cluster.learn_members(greeting)
         cluster.learn_addresses(greeting)
 
@@ -133,16 +132,10 @@ class Application:
         cluster = next(iter(self._unexpired_clusters().values()), None)
         if cluster is None:
             failures = sorted(self._failures.items())[:FAILURES_SHOWN]
-            causes = "; ".join(f"{address}: {why}" for address, why in failures) or "no node has responded yet"
-            remedy = ": to form a new, empty cluster, run `ostraka init`" if self._is_founder else ""
-            return f"node {node} has not found a running cluster to join ({causes}){remedy}"
+            causes = "; ".join(f"{address}: {why}" for address, why in failures) or "no other node has responded"
+            remedy = _INIT_REMEDY if self._is_founder else ""
+            return f"node {node} has no data, and has not found a running cluster to join ({causes}){remedy}"
 
-        if cluster.level < Level.MEMBERSHIP:
-            if node in cluster.names:
-                remedy = replacement_after_upgrade(node)
-            else:
-                remedy = f"upgrade all nodes, run `ostraka upgrade --finish`, and then run `ostraka node add {node}`"
-            return f"node {node} cannot join until the cluster is upgraded to 0.3 or later: {remedy}"
         if self._objections:
             _, objection = min(self._objections.items())
             return f"node {node} cannot be admitted yet: {objection}"

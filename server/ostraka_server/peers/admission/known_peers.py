@@ -14,7 +14,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import Any
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.membership.directory import Contact, Directory
 from ostraka_server.membership.roster import Roster

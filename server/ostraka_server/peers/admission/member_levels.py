@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ostraka._shared.releases import release_of_level
-from ostraka.clock import Clock
-from ostraka_server.levels import HIGHEST, Level, UnknownLevel
+from ostraka._protocol.releases import release_of_level
+from ostraka._util.clock import Clock
+from ostraka_server.levels import HIGHEST, MINIMUM, Level, UnknownLevel
 from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.wire.replica_pb2 import Hello
 
@@ -36,8 +36,11 @@ class MemberLevels:
         """The nodes that do not support the cluster's feature level."""
         self.formed_with: int = Level.FIRST
         """The highest feature level that all nodes supported when this process formed the cluster, if it did."""
-        self.requested_level = 0
-        """The highest feature level that an operator has requested. Every handshake message propagates it."""
+        self.requested_level: int = MINIMUM
+        """The highest feature level that an operator has requested. Every handshake message propagates it.
+
+        It starts at `MINIMUM`, so that leaders of the previous release finish an upgrade that was still open.
+        """
         self.excluded_nodes: frozenset[str] = frozenset()
         """The nodes that the operator has excluded from that request, because they are permanently down."""
 
@@ -51,12 +54,12 @@ class MemberLevels:
 
     def record_node_level(self, node: str, hello: Hello) -> None:
         """Record the highest feature level that a node supports."""
-        level = hello.feature_level or Level.FIRST
+        level = hello.feature_level
         if node not in self.known or self.known[node].level != level:
             self.known[node] = SupportedLevel(level, self._clock.now())
 
     def receive_hello(self, node: str, hello: Hello) -> None:
-        """Record the levels in a peer's Hello. A Hello without levels comes from the release of the first level.
+        """Record the levels in a peer's Hello.
 
         Raises PeerRejected if that node does not support the cluster's level, and UnknownLevel if this node does not.
         """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.disk.directory.rollback_guard import RELAYED, RollbackGuard
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.disk.log import AcceptorLog

@@ -1,8 +1,7 @@
 """This node's place in a cluster: it is forming one, waiting to be admitted to one, admitted, or removed.
 
 Rule 1: each stage of the formation is durable before it is announced, and the log is created before the last stage.
-Rule 2: a node with an empty data directory forms no cluster while it hears from a running one. If it has `join`, it
-forms one only after `ostraka init` (`founding.py`).
+Rule 2: a node with an empty data directory forms a cluster only after `ostraka init` (`founding.py`).
 Rule 3: a node records a cluster's founders only when that cluster's directory lists it. Until then it stores nothing.
 Rule 4: a directory is adopted only from a node with the same founders.
 """
@@ -14,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.config import Config
 from ostraka_server.disk.directory.data_directory import DirectoryRefused, cluster_id
 from ostraka_server.disk.directory.storage import Record, Storage, open_log
@@ -49,22 +48,19 @@ class Standing:
         self._config = config
         self._record = record
         self._storage = storage
-        self._clock = clock
         self._on_founded = on_founded
         own = record.announcement
         self.roster = Roster(own_record(own.identity, config))
         self.application: Application | None = None
-        """Set while this node waits to be admitted to an existing cluster."""
+        """Set while this node waits for `ostraka init`, or to be admitted to an existing cluster."""
         self._formation: Formation | None = None
         """Set while this node forms a cluster. A member has neither this nor `application`."""
         if own.stage is FormationStage.STARTED:
             self._become_member()
         elif own.stage is FormationStage.RECORDED:
             self._formation = Formation(own, frozenset(founder.node for founder in own.members))
-        elif config.join:
-            self.application = Application(config.node, clock, is_founder=config.is_in_members)
         else:
-            self._formation = Formation(own, frozenset(member.node for member in config.members))
+            self.application = Application(config.node, clock, is_founder=config.is_in_members)
 
     @property
     def announcement(self) -> Announcement:
@@ -132,8 +128,7 @@ class Standing:
         Raises PeerRejected if the sender cannot belong to this node's cluster, FormationError if this node must stop,
         and OSError or LogError if the data directory cannot be written.
         """
-        if self.announcement.stage is FormationStage.FORMATTED:
-            self._choose_path(greeting)
+        self._accept_invitation(greeting.announcement)
 
         if self.application is not None:
             self._receive_as_applicant(greeting, self.application)
@@ -144,21 +139,15 @@ class Standing:
         if self.announcement.stage is FormationStage.STARTED:
             self._receive_as_member(greeting)
 
-    def _choose_path(self, greeting: Greeting) -> None:
-        """Switch between forming and joining if the Hello shows that the configuration chose the wrong one."""
+    def _accept_invitation(self, theirs: Announcement) -> None:
+        """Take part in the formation that `ostraka init` has begun at another node, if it lists this data directory."""
         own = self.announcement
-        theirs = greeting.announcement
-        if own.identity in theirs.members:
-            # The sender has run `init`, or this directory began to form the cluster before `join` was set.
-            if self.application is not None and not self.application.cluster:
-                # If the sender has just recorded the founders, this node's next step is to record the same list.
-                step = replace(theirs, identity=own.identity) if theirs.stage is FormationStage.RECORDED else own
-                self._formation = Formation(step, frozenset(founder.node for founder in theirs.members))
-                self.application = None
-        elif self.application is None and theirs.stage is FormationStage.STARTED and greeting.supports_joining:
-            log.info("found a running cluster, so this node joins it", extra=fields(node=greeting.sender.name))
-            self._formation = None
-            self.application = Application(self._config.node, self._clock)
+        has_found_no_cluster = self.application is not None and not self.application.cluster
+        if has_found_no_cluster and own.identity in theirs.members:
+            # If the sender has just recorded the founders, this node's next step is to record the same list.
+            step = replace(theirs, identity=own.identity) if theirs.stage is FormationStage.RECORDED else own
+            self._formation = Formation(step, frozenset(founder.node for founder in theirs.members))
+            self.application = None
 
     def _receive_as_applicant(self, greeting: Greeting, application: Application) -> None:
         """Join the sender's cluster if its directory lists this node. Until then, nothing is stored."""
@@ -178,14 +167,8 @@ class Standing:
     def _receive_as_founder(self, greeting: Greeting, formation: Formation) -> None:
         own = self.announcement
         theirs = greeting.announcement
-        sender_only_joins = greeting.hello.joins and not theirs.members and theirs.identity not in own.members
         if theirs.stage is FormationStage.STARTED and theirs.members == own.members:
             formation.complete()  # The sender need not be a founder.
-        elif sender_only_joins:
-            raise PeerRejected(
-                f"node {self._config.node} is still forming a new cluster, but node {greeting.sender.name} only joins "
-                "an existing one: set join on all founders and run `ostraka init`, or on none of them"
-            )
         else:
             formation.receive(theirs)
         self.advance()

@@ -13,12 +13,11 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Protocol
 
-from ostraka.clock import Clock, WallClock
+from ostraka._util.clock import Clock, WallClock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import CompactRequest
 from ostraka_server.calls.call import Call
 from ostraka_server.disk.store import HistoryPart
-from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.ages import RevisionAges
 from ostraka_server.shard.checkpoint.holds import NEW_LEADER_GRACE_S
@@ -203,8 +202,7 @@ class Compactor:
         group = self._group
         now = self._clock.now()
         now_ms = self._wall.unix_ms()
-        can_mark_time = group.replica.serving and group.machine.level >= Level.HEALING_TIMES
-        if not can_mark_time or group.machine.knows_revision_at(now_ms, now_ms):
+        if not group.replica.serving or group.machine.knows_revision_at(now_ms, now_ms):
             self._time_unknown_since = None
         elif self._time_unknown_since is None:
             self._time_unknown_since = now
@@ -230,8 +228,8 @@ class Compactor:
         leadership = self._group.replica.leadership
         # The barrier is a leader's first new entry. If it is in slot 1, the log has no entry of an earlier leader.
         is_first_leader = leadership is not None and leadership.barrier == 1
-        # No hold can exist before a group's very first leader, or below the feature level that introduced holds.
-        if is_first_leader or self._group.machine.level < Level.BACKUPS:
+        # No hold can exist before a group's very first leader.
+        if is_first_leader:
             return False
         return self._clock.now() < self._leads_since + NEW_LEADER_GRACE_S
 
@@ -272,7 +270,7 @@ class Compactor:
 
     def _can_discard_changes(self) -> bool:
         machine = self._group.machine
-        return machine.level >= Level.DISCARDING_CHANGES and discarded_through(machine) < machine.compact_revision
+        return discarded_through(machine) < machine.compact_revision
 
     def _propose(self, revision: int, on_reply: Callable[[Reply], None] = lambda reply: None) -> None:
         """Propose a compaction to a revision, or one with `_ONLY_CHANGES`."""

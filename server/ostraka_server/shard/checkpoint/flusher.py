@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.disk.store import DamagedStore, ReadableImage
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.runner import Pace, Runner

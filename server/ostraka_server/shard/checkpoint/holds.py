@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.backup_pb2 import HoldRequest
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors

@@ -22,8 +22,8 @@ from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
-from ostraka._shared.waiting import Backoff
-from ostraka.clock import Clock, Timer
+from ostraka._util.clock import Clock, Timer
+from ostraka._util.waiting import Backoff
 from ostraka_server.disk.store import DamagedStore, DiskFull, VerificationInterrupted
 from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.histogram import seconds

@@ -22,17 +22,18 @@ from collections.abc import Callable
 from math import ceil, inf
 from typing import Any, Protocol, cast
 
-from ostraka.clock import Clock, WallClock
-from ostraka.v1.common_pb2 import BOUNDED, COMPACTED
+from ostraka._util.clock import Clock, WallClock
+from ostraka.v1.common_pb2 import BOUNDED
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE, Call
+from ostraka_server.calls.cut_responses import unknown_time
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.phases import Phase
 from ostraka_server.calls.responses import ReplyBuilder, state_of
 from ostraka_server.commands.results import Rejected
-from ostraka_server.commands.table import GET, RANGE, RESTORE_STATE, TXN
+from ostraka_server.commands.table import CUT, GET, RANGE, RESTORE_STATE, TXN
 from ostraka_server.machine import Machine, RangeScan, Rows, ScanBudget, needs_scan
 from ostraka_server.machine.mvcc.budget import ROW_COST
 from ostraka_server.machine.mvcc.stepwise import Steps
@@ -227,9 +228,10 @@ class LocalReads:
             if options.min_revision > machine.revision:
                 call.respond(_below_min_revision(options.min_revision, machine))
                 return True
-            if options.at_unix_ms and not machine.knows_revision_at(options.at_unix_ms, self._wall.unix_ms()):
-                call.respond(_unknown_time(machine))
+            if options.at_unix_ms and self._reject_if_unknown(call, options.at_unix_ms, machine):
                 return True
+        elif spec is CUT and self._reject_if_unknown(call, call.parsed.cut.at_unix_ms, machine):
+            return True
 
         if spec is RANGE and needs_scan(call.parsed.range):
             self.add(RangeRead(call, self._replies))
@@ -250,6 +252,13 @@ class LocalReads:
         if not is_finished:
             self._continue_later(scan)
         return is_finished
+
+    def _reject_if_unknown(self, call: Call, at_unix_ms: int, machine: Machine) -> bool:
+        """Reject a read at a time that a wrong clock has made ambiguous, and return whether it was rejected."""
+        is_unknown = at_unix_ms > 0 and not machine.knows_revision_at(at_unix_ms, self._wall.unix_ms())
+        if is_unknown:
+            call.respond(errors.rejected(unknown_time(machine)))
+        return is_unknown
 
     def add(self, scan: SteppedRead) -> None:
         """Queue a scan for `step`."""
@@ -336,14 +345,6 @@ def _below_min_revision(min_revision: int, machine: Machine) -> Reply:
         f"min_revision is {min_revision}, but this replica of the shard is at revision "
         f"{machine.revision}: retry, or pass a revision that this shard has returned"
     )
-
-
-def _unknown_time(machine: Machine) -> Reply:
-    message = (
-        "the state of the shard at that time is unknown, because the clock of a node is or was wrong: "
-        "read at a revision or at another time, and synchronize the clocks"
-    )
-    return errors.rejected(Rejected(COMPACTED, message, machine.compact_revision))
 
 
 def _reads_range_or_history(call: Call) -> bool:

@@ -25,7 +25,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.calls.call import Call
@@ -101,23 +101,7 @@ class ReadIndexResponse:
     through `slot`, without waiting for a heartbeat. A leader of another ballot may have decided other entries."""
 
 
-@dataclass(frozen=True, slots=True)
-class QuorumReadRequest:
-    """A request of an older release for the highest accepted slots of several groups. It is always declined."""
-
-    ballot: Ballot
-    nonce: int
-
-
-@dataclass(frozen=True, slots=True)
-class QuorumReadDeclined:
-    """A response that lists no group, which makes a node of feature level 9 use ReadIndex without a timeout."""
-
-    ballot: Ballot
-    nonce: int
-
-
-ReadIndexMessage = ReadIndexRequest | ReadIndexResponse | QuorumReadRequest | QuorumReadDeclined
+ReadIndexMessage = ReadIndexRequest | ReadIndexResponse
 
 
 class _SentRequest(NamedTuple):
@@ -511,9 +495,7 @@ class ReadIndex:
                 self.duty.announce()
                 return _NEEDS_STEP  # The step starts a round of heartbeats.
             self._send(sender, ReadIndexResponse(message.ballot, message.nonce, slot, decided=True))
-        elif isinstance(message, QuorumReadRequest):
-            self._send(sender, QuorumReadDeclined(message.ballot, message.nonce))
-        elif isinstance(message, ReadIndexResponse):
+        else:
             # The reads of earlier requests also arrived before this one was sent, so its index serves them too.
             nonces = self._outgoing.complete(message.nonce)
             for nonce in nonces:

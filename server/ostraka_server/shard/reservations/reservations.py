@@ -25,7 +25,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from ostraka.clock import Clock, Timer
+from ostraka._util.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Command, Reply, TxnsRequest
 from ostraka.v1.kv_pb2 import Compare, TxnRequest
 from ostraka.v1.reservation_pb2 import ReservedKey

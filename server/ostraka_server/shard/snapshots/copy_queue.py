@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import islice
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.shard.snapshots.window import ChunkWindow
 
 COPIES_MAX = 2

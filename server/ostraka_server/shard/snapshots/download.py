@@ -12,7 +12,7 @@ from collections.abc import Callable
 from math import inf
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.shard.snapshots.messages import CHUNK_BYTES, Chunk, OfferSnapshot, RequestChunk
 from ostraka_server.shard.snapshots.window import CHUNKS_MAX, ChunkWindow
 from ostraka_server.values import ReplicaId

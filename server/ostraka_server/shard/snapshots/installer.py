@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from ostraka.clock import Clock
-from ostraka_server.disk.store import ConnectionFactory, Image, Store
+from ostraka._util.clock import Clock
+from ostraka_server.disk.store import ConnectionFactory, FileLost, Image, MemoryFactory, Store
 from ostraka_server.machine import Machine
 from ostraka_server.runner import Runner
 from ostraka_server.shard.checkpoint.flusher import Flusher
@@ -28,7 +28,7 @@ class Installer:
         flusher: Flusher,
         store: Store,
         factory: ConnectionFactory,
-        open_store: Callable[[], Store],
+        open_store: Callable[[ConnectionFactory], Store],
         load_machine: Callable[[Store], Awaitable[Machine]],
         truncate_log: Callable[[int, int], Awaitable[None]],
         runner: Runner,
@@ -56,7 +56,8 @@ class Installer:
     async def install(self, image: Image, slot: int) -> bool:
         """Install the state at `slot`. Return False if the replica now leads or needs a later state.
 
-        The group does not apply, flush or read meanwhile. The rest of the node continues.
+        The group does not apply, flush or read meanwhile. The rest of the node continues. If this raises FileLost, the
+        group has no state, and needs another snapshot.
         """
         async with self._flusher.idle():
             if self._group.replica.leads or slot < self._group.needs_through:
@@ -67,10 +68,8 @@ class Installer:
             # SQLite copies the WAL into the file only when the last connection closes, so all copies that read the
             # store must end first. After `lose`, the replica starts no further copy.
             await self._end_copies()
-            self._store.close_reader()
-            await self._runner.run(lambda: self._replace(image, kept_suffix))
+            await self._switch_to(image, kept_suffix)
             await self._truncate_log(self._group.id, slot)
-            self._reopen()
             self._group.install(await self._load_machine(self._store), self._clock.now())
             return True
 
@@ -78,21 +77,29 @@ class Installer:
         """Give a child shard its own store, which is a copy of the parent's store that its machine has been using.
 
         The flusher must be idle and the group's own store empty. If the parent's store has been found to be damaged
-        since the copy was made, the machine is created again from the copy.
+        since the copy was made, the machine is created again from the copy. Raises FileLost.
         """
-        self._store.close_reader()
-        await self._runner.run(lambda: self._replace(image))
-        self._reopen()
+        await self._switch_to(image)
         if self._group.has_state:
             self._group.machine.rebase(self._store)
         else:
             self._group.install(await self._load_machine(self._store), self._clock.now())
 
-    def _reopen(self) -> None:
-        self._store = self._open_store()
+    async def _switch_to(self, image: Image, kept_suffix: str = "") -> None:
+        """Replace the store with the image, and open it. After FileLost, an empty store in memory has its place."""
+        self._store.close_reader()
+        try:
+            await self._runner.run(lambda: self._replace(image, kept_suffix))
+            self._open(self._factory)
+        except FileLost:
+            self._open(MemoryFactory(name=self._factory.name))
+            raise
+
+    def _open(self, factory: ConnectionFactory) -> None:
+        self._store = self._open_store(factory)
         self._flusher.store = self._store
 
-    def _replace(self, image: Image, kept_suffix: str = "") -> None:
+    def _replace(self, image: Image, kept_suffix: str) -> None:
         self._store.close_writer()
         if kept_suffix:
             self._factory.set_aside(kept_suffix)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.shard.checkpoint.catching_up import PROGRESS_S
 from ostraka_server.shard.group import Group
 

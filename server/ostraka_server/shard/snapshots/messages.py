@@ -25,7 +25,7 @@ class WantSnapshot:
 class OfferSnapshot:
     """Offers the state at `slot`. `size` and `digest` describe the whole snapshot file.
 
-    An empty offer, whose size is 0, shows that the sender is working on a request. Releases before 0.7 ignore it.
+    An empty offer, whose size is 0, shows that the sender is working on a request.
     """
 
     ballot: Ballot

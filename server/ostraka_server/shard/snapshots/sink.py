@@ -16,8 +16,8 @@ offer arrives, the transfer can still continue.
 Rule 4. A transfer is discarded once the replica no longer needs it, or its sender is reported as diverged.
 Rule 5. A snapshot that was requested before a recovery is never installed. The forced seal may replace its slots.
 Rule 6. A learner waits for its turn, and limits its rate (`copy_queue.py`). A voter does neither.
-Rule 7. A replica keeps asking its source until the snapshot is installed, even without its turn. A sender before 0.7
-keeps the entries after a snapshot only for as long as it is requested.
+Rule 7. A replica keeps asking its source until the snapshot is installed, even without its turn. The sender
+keeps a snapshot only for as long as it is requested.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from math import inf
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.disk.store import ConnectionFactory, Image, Owner, StoreError, complete
 from ostraka_server.logging_setup import fields
 from ostraka_server.shard.group import Group

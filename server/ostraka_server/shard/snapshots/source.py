@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import Protocol
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.disk.store import (
     ConnectionFactory,
     DamagedStore,

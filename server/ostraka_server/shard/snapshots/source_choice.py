@@ -18,7 +18,7 @@ SILENCE_S = 5.0
 """A source or a preferred follower is left if it has sent nothing for this long."""
 
 FIRST_RESPONSE_S = 30.0
-"""How long any other replica is asked. Releases before 0.7 are silent until they have created the snapshot."""
+"""How long any other replica is asked. It is the last resort, so a busy one gets more time to respond."""
 
 DELAY_S = 30.0
 CREATION_BYTES_PER_S = 2 << 20
@@ -81,7 +81,7 @@ class SourceChoice:
             preferred = reported.follower if prefers_follower else None
             ranked = [preferred, leader, *reported.with_store]
         elif self._replica.is_voter:
-            ranked = self._replica.peers  # Older releases send no notices.
+            ranked = self._replica.peers  # The notices may not have arrived yet.
         else:
             ranked = reported.with_store
 

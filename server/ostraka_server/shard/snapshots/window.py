@@ -1,6 +1,6 @@
 """Limits the chunks that all groups of a node have requested from one other node.
 
-The chunks share a connection with every heartbeat from that node, and a sender of 0.5 or earlier sends them in order.
+The chunks share a link with the log entries from that node, so too many of them would delay writes.
 The window therefore holds only about a round trip plus 100 ms of data.
 
 A busy sender responds late even on a fast link, and so does one whose packets are retransmitted. One chunk at a time
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Protocol
 
-from ostraka._shared.transfer_size import QUEUE_S, TransferSize, window_target_s
+from ostraka._protocol.transfer_size import QUEUE_S, TransferSize, window_target_s
 
 CHUNKS_MAX = 24
 """The largest window. It carries 50 MB/s at 120 ms, and two of them fit into the request queue of any sender."""
@@ -86,7 +86,7 @@ class ChunkWindow:
         round_trip_s = min(self._unqueued_s, 2 * lossless_s)
         self._chunks.record(chunks, duration_s, window_target_s(round_trip_s))
 
-        # With a known round trip, the window can follow the link. Since 0.6, a sender's heartbeats also overtake its
+        # With a known round trip, the window can follow the link. The sender's heartbeats also overtake its
         # chunks, so too large a window causes no election.
         if link_s is not None:
             self._chunks_if_busy.record(chunks, duration_s, BUSY_TARGET_S)

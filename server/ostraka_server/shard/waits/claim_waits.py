@@ -2,8 +2,11 @@
 
 A *stage* is the request that prepares one shard's part of such a transaction, and claims its keys.
 
-Conflicting calls continue in the order in which they arrived. A call enters the queue through an `intercept_*` method,
-which returns True if it has queued or answered the call, and False if the caller must still process it.
+Conflicting writes continue in the order in which they arrived. A read continues as soon as no staged part blocks it
+(`_is_blocked`), and a call that only reads stops later calls only once it is first in line.
+
+A call enters the queue through an `intercept_*` method, which returns True if it has queued or answered the call, and
+False if the caller must still process it.
 
 A call leaves the queue in one of two ways. A `take_*` method returns it to the caller, which then serves, proposes or
 reroutes it. Or it times out or gets a reply from any source: `Call.respond` itself removes it and runs `_on_drop`.
@@ -29,13 +32,13 @@ from math import inf
 from operator import attrgetter
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.phases import Phase
-from ostraka_server.commands.table import COMMIT, RESOLVE, STAGE
+from ostraka_server.commands.table import COMMIT, CUT, GET, GETS, RANGE, RESOLVE, STAGE, TTL, TXN
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claim, Claims, claims_of_share
@@ -58,14 +61,15 @@ ABORTS_KEPT = 256
 If a part of an older one is still staged (prepared), `coordination/txn/resolver.py` discards it.
 """
 
+_READS_OF_KEYS = frozenset((GET, GETS, RANGE, TTL, TXN))
+"""The reads that may ignore later parts. A reservation may not, because its values must be the latest ones."""
+
 
 class _Wait(NamedTuple):
     """The claims (intents) on what a waiting call would access, and the ID under which they are indexed."""
 
     id: bytes
     claims: Sequence[Claim]
-    since_slot: int
-    """The applied slot when the call began to wait."""
 
 
 class ClaimWaits:
@@ -112,10 +116,12 @@ class ClaimWaits:
         if not machine.staging.claims or _ignores_claims(call):
             return False
         wanted = machine.claims_of(call.spec, call.request)
-        if not machine.staging.claims.conflict_with(wanted):
+        if not _is_blocked(call, wanted, machine):
             return False
         # The transaction may already be committed and acknowledged, although its writes are not visible here yet.
-        self._hold(call, wanted, machine)
+        call.blocked_at_slot = call.blocked_at_slot or machine.applied_slot
+        # A request for a cut never waits for later parts, so no write has to wait behind it.
+        self._hold(call, () if call.spec is CUT else wanted, machine)
         return True
 
     def intercept_new_write(self, call: Call, machine: Machine) -> bool:
@@ -171,18 +177,25 @@ class ClaimWaits:
         unblocked = []
         ahead = Claims()  # The claims of the earlier calls, which later ones must not overtake.
         # Sorting by arrival lets a call keep its place if it was released and then blocked again.
-        for call, (wait_id, all_wanted, _) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
+        for call, (wait_id, all_wanted) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
             wanted = _needed_claims(call, all_wanted, machine)
-            if call.is_read:
-                is_claimed = staged.conflict_with(wanted)
+            is_first = not ahead.conflict_with(wanted)
+            if call.spec is CUT:
+                must_wait = _is_blocked(call, machine.claims_of(CUT, call.request), machine)
+            elif call.is_read:
+                must_wait = _is_blocked(call, wanted, machine)
             else:  # A write meets the claims that remain after the entries before its own.
                 is_claimed = any(claims.conflict_with(wanted, ignoring=ending) for claims in (staged, proposed))
-            if is_claimed or ahead.conflict_with(wanted) or _prolongs_lease(call, wanted, machine):
-                ahead.add(wait_id, wanted)
-            else:
+                must_wait = is_claimed or not is_first or _prolongs_lease(call, wanted, machine)
+
+            if not must_wait:
                 unblocked.append(self._release(call))
                 if call.spec is STAGE:  # Other writes leave no claims, and the log preserves their order.
                     ahead.add(wait_id, wanted)
+            elif is_first or any(claim.writes for claim in wanted):
+                # A wide reader behind a hot key would otherwise stop the writers of all its keys. It cannot starve,
+                # because the calls that are ahead of it only become fewer.
+                ahead.add(wait_id, wanted)
 
         # An attempt of a higher priority may have been staged since the remaining calls began to wait.
         self._prevent_deadlocks(machine)
@@ -191,10 +204,10 @@ class ClaimWaits:
     def take_overtaken(self, machine: Machine) -> list[Call]:
         """Remove and return the calls that are blocked only by transactions that came after them."""
         overtaken = []
-        for call, (_, wanted, since_slot) in self._waiting.items():
-            earlier = (stage for stage in machine.staging.stages.values() if stage.slot <= since_slot)
-            earlier_claims = (claim for stage in earlier for claim in stage.claimed)
-            if not any(claim.conflicts_with(own) for claim in earlier_claims for own in wanted):
+        for call, (_, wanted) in self._waiting.items():
+            if call.spec is not CUT and all(
+                stage.slot > call.blocked_at_slot for stage in machine.staging.blocking(wanted)
+            ):
                 overtaken.append(self._release(call))
         return overtaken
 
@@ -250,7 +263,7 @@ class ClaimWaits:
             return
 
         self._last_id += 1
-        wait = _Wait(self._last_id.to_bytes(8), claims, machine.applied_slot)
+        wait = _Wait(self._last_id.to_bytes(8), claims)
         self._waiting_claims.add(wait.id, claims)
         batch_until = self._clock.now() + BATCH_WAIT_S if call.size > 1 else inf
         self._waiting.add(call, wait, min(call.waits_until, batch_until))
@@ -310,6 +323,29 @@ class ClaimWaits:
                 errors.claimed("the transaction was aborted before this shard prepared it: retry the transaction")
             )
         return is_aborted
+
+
+def _is_blocked(read: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
+    """Return whether a read must wait for a staged part.
+
+    A part that was staged after a linearizable read had its read index has committed, if at all, during that read. The
+    read may therefore take effect at the part's stage, provided that what it reads has not changed since. The part's
+    claim ensures that for one key. Several keys are unchanged only while the stage is in the last applied entry.
+
+    A request for a cut reports later parts instead of waiting for them, and a part after its time cannot belong to it.
+    """
+    if read.spec is CUT:
+        last_slot = read.blocked_at_slot or machine.applied_slot
+        time = read.parsed.cut.time or inf
+        return any(stage.slot <= last_slot and stage.time <= time for stage in machine.staging.blocking(wanted))
+
+    has_read_index = not (read.is_local_read or read.is_unconfirmed)
+    if not (read.blocked_at_slot and has_read_index and read.spec in _READS_OF_KEYS):
+        return machine.staging.claims.conflict_with(wanted)
+
+    is_one_key = len(wanted) == 1 and wanted[0].is_single
+    ignored_after = read.blocked_at_slot if is_one_key else max(read.blocked_at_slot, machine.applied_slot - 1)
+    return any(stage.slot <= ignored_after for stage in machine.staging.blocking(wanted))
 
 
 def _as_waiter(call: Call) -> Waiter:

@@ -18,7 +18,7 @@ from enum import Enum, auto
 from itertools import islice, takewhile
 from math import inf
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.lock_pb2 import ReleaseRequest
 from ostraka_server.calls import errors

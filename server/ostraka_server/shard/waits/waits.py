@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.common_pb2 import CLAIMED
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
@@ -13,7 +13,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.lease_responses import LEADER_READERS
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.commands.results import Rejected, Result
-from ostraka_server.commands.table import RELEASE, RENEW, RESERVATION_REQUESTS, RESERVE, RESOLVE
+from ostraka_server.commands.table import CUT, RELEASE, RENEW, RESERVATION_REQUESTS, RESERVE, RESOLVE
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.agenda import Duty
@@ -111,6 +111,8 @@ class Waits:
         if call.spec is RESERVE:
             if self.reservations.intercept_read(call):
                 return True
+        elif call.spec is CUT and call.parsed.cut.raises_clock:
+            self._proposer.raise_clock(call.parsed.cut.time)
         elif call.is_long_poll:
             if not self._lease_clock.is_running:  # Only the leader tracks the waiters of locks.
                 self._reroute(call)

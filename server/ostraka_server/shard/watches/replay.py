@@ -70,7 +70,7 @@ class Replay:
             return None
         budget.charge_rows(REPLAY_COST_ROWS)
         self._stats.watch_replays += 1
-        return self._count_events(self._replies.to_changes(query, page, machine.revision, ballot_round))
+        return self._count_events(self._replies.to_changes(query, page, machine, ballot_round))
 
     def _count_events(self, reply: Reply) -> Reply:
         """Add the events of a reply to the statistics, and return the reply."""

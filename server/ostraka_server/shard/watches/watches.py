@@ -10,7 +10,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.calls import errors
@@ -268,7 +268,7 @@ class Watches:
                 continue
 
             # A range may have thousands of watchers, so those with the same options share one reply.
-            options = (query.puts, query.deletes, query.prev, query.write_order)
+            options = (query.puts, query.deletes, query.prev, query.write_order, query.times)
             if options not in replies:
                 query = query._replace(through=self._applier.machine.revision)
                 page = with_orders(query, self._replies.page_of(changes, query), order_at)
@@ -289,7 +289,7 @@ class Watches:
 
     def _reply(self, query: ChangeQuery, page: ChangePage) -> Reply:
         machine = self._applier.machine
-        reply = self._replies.to_changes(query, page, machine.revision, self._replica.ballot.round)
+        reply = self._replies.to_changes(query, page, machine, self._replica.ballot.round)
         reply.changes.compact_revision = machine.compact_revision
         return reply
 

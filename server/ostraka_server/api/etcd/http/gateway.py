@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from ostraka.clock import Clock, next_turn, time_limit
+from ostraka._util.clock import Clock, next_turn, time_limit
 from ostraka.errors import Status
 from ostraka_server.access.guard import ClientCaller, Guard, client_caller
 from ostraka_server.api.capacity import LongRpcs, is_request, only_waits

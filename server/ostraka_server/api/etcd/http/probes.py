@@ -9,7 +9,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from ostraka._shared.background import shielded
+from ostraka._util.background import shielded
 from ostraka_server.access.guard import Guard
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.front_end import EtcdApi

@@ -10,7 +10,7 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from ostraka.clock import Clock, next_turn, time_limit
+from ostraka._util.clock import Clock, next_turn, time_limit
 from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.http.decoding import InvalidJson, Splitter, TooLarge, decode

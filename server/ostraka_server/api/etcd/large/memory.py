@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager, nullcontext
 from math import inf
 from typing import Final, NamedTuple, TypeVar
 
-from ostraka.clock import Clock, time_limit
+from ostraka._util.clock import Clock, time_limit
 from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import EtcdError, Known
 from ostraka_server.calls.unsent import Delay, ResponseBacklog

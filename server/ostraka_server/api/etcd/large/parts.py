@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import Message
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 
 _LENGTH_DELIMITED = 2
 """Protobuf's wire type for a nested message."""

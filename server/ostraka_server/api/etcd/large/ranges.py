@@ -12,7 +12,7 @@ from math import inf
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.exchange_pb2 import Command

@@ -8,7 +8,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka_server.api.etcd import runs
 
 PART_BYTES: Final = 1 << 20

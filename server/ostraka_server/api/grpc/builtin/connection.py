@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from grpc import StatusCode
 
-from ostraka.clock import Timer
-from ostraka.transport.http2 import TlsSession
+from ostraka._transport.http2 import TlsSession
+from ostraka._util.clock import Timer
 from ostraka_server.api.grpc.builtin.guest import Guest, TlsTransport
 from ostraka_server.api.grpc.builtin.keepalive import Keepalive
 from ostraka_server.api.grpc.builtin.rpc import Rpc

@@ -7,7 +7,7 @@ import ssl
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ostraka.transport.http2 import TlsSession
+from ostraka._transport.http2 import TlsSession
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.http2.frames import Headers
 from ostraka_server.api.http2.protocol import Http2Stream, Receiver

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import grpc
 from grpc import StatusCode
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.capacity import WAITING_METHODS
 from ostraka_server.api.grpc.builtin import wire

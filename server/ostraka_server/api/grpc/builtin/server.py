@@ -13,9 +13,9 @@ from urllib.parse import quote
 
 import grpc
 
-from ostraka._shared.waiting import within
-from ostraka.clock import Clock
-from ostraka.tls import MadeOfFiles
+from ostraka._transport.tls import MadeOfFiles
+from ostraka._util.clock import Clock
+from ostraka._util.waiting import within
 from ostraka_server.api.capacity import OPERATOR_METHODS, SPARE_CONNECTIONS, ConnectionQuota
 from ostraka_server.api.grpc.builtin.connection import GrpcConnection
 from ostraka_server.api.grpc.builtin.guest import Guest

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 from hashlib import blake2s
+from itertools import groupby
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from ostraka._browse.levels import LevelWalk, ListEntry
+from ostraka._protocol.browse.levels import LevelWalk, ListEntry
+from ostraka._protocol.position import Position
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import GetsRequest, TtlRequest
 from ostraka_server.api.http.browser.reader import Reader
@@ -26,6 +28,8 @@ class Listing(NamedTuple):
     entries: list[ListEntry]
     next: bytes | None
     """The name at which the next page starts, without the prefix, or None at the end."""
+    position: Position | None
+    """The snapshot that the page shows, or None during the upgrade to 0.10."""
 
 
 async def folder_document(
@@ -39,7 +43,7 @@ async def folder_document(
     listing = await list_prefix(reader, prefix, delimiter, first, PAGE_ENTRIES)
     keys = [entry for entry in listing.entries if not entry.is_folder]
     unsized = [entry.key for entry in keys if _tag(entry.key, entry.mod_revision) not in sized]
-    sizes = await _sizes(reader, unsized)
+    sizes = await _sizes(reader, unsized, listing.position)
     ttls_ms = await _ttls_ms(reader, keys)
 
     def describe(entry: ListEntry) -> Document:
@@ -61,6 +65,7 @@ async def folder_document(
         "entries": [describe(entry) for entry in listing.entries],
         "next": None if listing.next is None else quote(listing.next),
         "is_restricted": not reader.may_read(prefix),
+        "is_denied": not await reader.readable(prefix),
     }
 
 
@@ -68,7 +73,7 @@ async def list_prefix(reader: Reader, prefix: bytes, delimiter: bytes, first: by
     """List one page of what the viewer may read. It ends early if its reads are slow or fail temporarily."""
     walk = LevelWalk(reader, prefix, delimiter, first)
     entries: list[ListEntry] = []
-    while not walk.ended and not reader.is_late:
+    while not (walk.ended or walk.has_left_snapshot or reader.is_late):
         try:
             entries += await walk.step(entries_max + 1)  # The additional entry shows whether another page follows.
         except RequestFailed as failed:
@@ -76,9 +81,9 @@ async def list_prefix(reader: Reader, prefix: bytes, delimiter: bytes, first: by
                 break
             raise
         if len(entries) > entries_max:
-            return Listing(entries[:entries_max], entries[entries_max].key.removeprefix(prefix))
+            return Listing(entries[:entries_max], entries[entries_max].key.removeprefix(prefix), walk.position)
 
-    return Listing(entries, None if walk.ended else walk.cursor.removeprefix(prefix))
+    return Listing(entries, None if walk.ended else walk.cursor.removeprefix(prefix), walk.position)
 
 
 def _tag(key: bytes, revision: int) -> str:
@@ -86,15 +91,18 @@ def _tag(key: bytes, revision: int) -> str:
     return blake2s(b"%d %b" % (revision, key), digest_size=TAG_BYTES).hexdigest()
 
 
-async def _sizes(reader: Reader, keys: Sequence[bytes]) -> dict[bytes, int]:
+async def _sizes(reader: Reader, keys: Sequence[bytes], position: Position | None) -> dict[bytes, int]:
     """Return the sizes of as many values as can be read in time. Only one response is in memory at a time."""
     # A rate limit admits a batch of any size, and then rejects the user's requests until the batch has been paid for.
     keys_per_read = 1 if reader.is_rate_limited else len(keys)
 
+    by_revision = groupby(keys, lambda key: 0 if position is None else position.revision_of(key))
+    batches = [(revision, batch) for revision, group in by_revision for batch in reader.by_shard(group)]
+
     sizes: dict[bytes, int] = {}
-    for batch in reader.by_shard(keys):
+    for revision, batch in batches:
         while batch:
-            reply = await reader.read_detail(Command(gets=GetsRequest(keys=batch[:keys_per_read])))
+            reply = await reader.read_detail(Command(gets=GetsRequest(keys=batch[:keys_per_read], revision=revision)))
             if reply is None:
                 break
             sizes |= {row.key: len(row.value) for row in reply.range.kvs}

@@ -1,31 +1,47 @@
-"""The paths of the data browser, and the checks that precede every read."""
+"""The paths of the data browser and of the locks, and the checks that precede every read."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from http import HTTPStatus
 from ipaddress import ip_address
 from typing import Final
 
-from ostraka.clock import Clock
+from ostraka._transport import STATUS
+from ostraka._util.clock import Clock
+from ostraka._util.parsing.addresses import host_and_port
 from ostraka.errors import Compacted
-from ostraka.parsing.addresses import host_and_port
-from ostraka_server.access.guard import Guard
+from ostraka.v1.cluster_pb2 import Member
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.access.guard import ClientCaller, Guard
 from ostraka_server.api.http.browser.folders import folder_document
-from ostraka_server.api.http.browser.queues import queue_document, queues_document
-from ostraka_server.api.http.browser.reader import Reader
+from ostraka_server.api.http.browser.locks import lock_document, locks_document
+from ostraka_server.api.http.browser.queues import STATES, job_document, queue_document, queues_document
+from ostraka_server.api.http.browser.reader import GatewayReader, Reader
 from ostraka_server.api.http.browser.text import Document
 from ostraka_server.api.http.browser.versions import history_document, key_document, value_document
 from ostraka_server.api.http.page_server import Handler, Restricted
-from ostraka_server.api.http.pages import access_of, caller_of, error_page, is_from_page, json_page, static_file
+from ostraka_server.api.http.pages import (
+    access_of,
+    caller_of,
+    error_page,
+    html_page,
+    is_from_page,
+    json_page,
+    static_file,
+)
 from ostraka_server.api.http.server import Exchange, Page
+from ostraka_server.calls.call import NODE
 from ostraka_server.calls.errors import RequestFailed, invalid
 from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
 
-_FILES: Final = {"/data": "data.html", "/data.css": "data.css", "/data.js": "data.js", "/values.js": "values.js"}
+_FILES: Final = ("data.css", "data.js", "values.js")
+
+Members = Callable[[], Sequence[Member]]
+"""Returns the nodes of the cluster, and whether this node can reach each of them."""
 
 
 class _Query:
@@ -51,15 +67,46 @@ class _Query:
 
 
 _View = Callable[[Reader, _Query], Awaitable[Document]]
+_LockView = Callable[[GatewayReader, _Query], Awaitable[Document]]
 
 
-def data_browser(config: Config, gateway: Gateway, guard: Guard, clock: Clock) -> dict[str, Handler | Restricted]:
+def locks_page(
+    config: Config, gateway: Gateway, guard: Guard, clock: Clock, members: Members
+) -> dict[str, Handler | Restricted]:
+    """Return the handlers of the page for locks by path, and those of the files that it shares with the data browser.
+
+    It is a part of the status page, so it admits the same viewers, and reads as the node.
+    """
+    responder = _Responder(config, guard, members)
+    views: dict[str, _LockView] = {
+        "list": lambda reader, query: locks_document(reader, query["search"], query["from"]),
+        "lock": lambda reader, query: lock_document(reader, query["lock"]),
+    }
+
+    async def respond(view: _LockView, exchange: Exchange) -> Page:
+        caller = caller_of(exchange, guard)
+        rejection = caller.admit_rpc(STATUS.path) or gateway.rejection or guard.source.rejection
+        if rejection is not None:
+            return responder.reject(exchange, rejection)
+        return await responder.respond(exchange, caller, partial(view, GatewayReader(gateway, NODE, clock)))
+
+    return {
+        "/locks": html_page("data.html", has_data_browser=config.data_browser),
+        **{f"/{name}": static_file(name) for name in _FILES},
+        **{f"/locks/{name}.json": Restricted(partial(respond, view)) for name, view in views.items()},
+    }
+
+
+def data_browser(
+    config: Config, gateway: Gateway, guard: Guard, clock: Clock, members: Members
+) -> dict[str, Handler | Restricted]:
     """Return the handlers of the data browser by path. There are none unless the setting `data_browser` is on."""
     if not config.data_browser:
         return {}
 
     hosts = {"localhost", config.advertise_http.host.lower(), *config.data_browser_hosts}
     endpoint = str(config.advertise_client)
+    responder = _Responder(config, guard, members)
     views: dict[str, _View] = {
         "folder": lambda reader, query: folder_document(
             reader, query["prefix"], query.delimiter, query["from"], query.words("sized")
@@ -71,7 +118,10 @@ def data_browser(config: Config, gateway: Gateway, guard: Guard, clock: Clock) -
         "value": lambda reader, query: value_document(reader, query["key"], query.number("revision")),
         "queues": lambda reader, query: queues_document(reader, query["from"]),
         "queue": lambda reader, query: queue_document(
-            reader, endpoint, query["queue"], query.number("running"), query.number("failed")
+            reader, endpoint, query["queue"], {state: query[state] for state in STATES}
+        ),
+        "job": lambda reader, query: job_document(
+            reader, endpoint, query["queue"], query.number("job"), query.number("due"), bool(query["has_value"])
         ),
     }
 
@@ -83,20 +133,45 @@ def data_browser(config: Config, gateway: Gateway, guard: Guard, clock: Clock) -
         caller = caller_of(exchange, guard)
         rejection = gateway.rejection or caller.recheck()
         if rejection is not None:
-            return error_page(exchange, rejection)
-
-        try:
-            document = await view(Reader(gateway, caller, clock), _Query(exchange))
-        except RequestFailed as failed:
-            return error_page(exchange, failed.reply)
-        except Compacted as error:  # Another compaction has overtaken the request, so the page repeats it.
-            return json_page(HTTPStatus.SERVICE_UNAVAILABLE, {"error": error.why})
-        return json_page(HTTPStatus.OK, document | {"cluster": config.cluster, "access": access_of(caller, guard)})
+            return responder.reject(exchange, rejection)
+        return await responder.respond(exchange, caller, partial(view, Reader(gateway, caller, clock)))
 
     return {
-        **{path: static_file(name) for path, name in _FILES.items()},
+        "/data": static_file("data.html"),
         **{f"/data/{name}.json": Restricted(partial(respond, view)) for name, view in views.items()},
     }
+
+
+class _Responder:
+    """Turns the document of a view, or its error, into a response."""
+
+    def __init__(self, config: Config, guard: Guard, members: Members) -> None:
+        self._config = config
+        self._guard = guard
+        self._members = members
+
+    async def respond(
+        self, exchange: Exchange, caller: ClientCaller, build: Callable[[_Query], Awaitable[Document]]
+    ) -> Page:
+        """Return the response with the document that `build` reads."""
+        try:
+            document = await build(_Query(exchange))
+        except RequestFailed as failed:
+            return self.reject(exchange, failed.reply)
+        except Compacted as error:  # Another compaction has overtaken the request, so the page repeats it.
+            return json_page(HTTPStatus.SERVICE_UNAVAILABLE, {"error": error.why})
+        about_viewer = {"cluster": self._config.cluster, "access": access_of(caller, self._guard)}
+        return json_page(HTTPStatus.OK, document | about_viewer)
+
+    def reject(self, exchange: Exchange, rejection: Reply) -> Page:
+        """Return the response for an error. A node that is cut off says so, instead of blaming a shard."""
+        page = error_page(exchange, rejection)
+        members = self._members()
+        is_cut_off = bool(members) and 2 * sum(member.reachable for member in members) <= len(members)
+        if page.status is not HTTPStatus.SERVICE_UNAVAILABLE or not is_cut_off:
+            return page
+        problem = f"{self._config.node} is cut off from a majority of the nodes. Open the page of another node."
+        return json_page(page.status, {"error": problem})
 
 
 def _site_problem(exchange: Exchange, hosts: Collection[str]) -> str:

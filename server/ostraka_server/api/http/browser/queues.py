@@ -1,14 +1,17 @@
-"""Describes the work queues: the number of jobs in each state, the running jobs and the failed ones."""
+"""Describes the work queues: the number of jobs in each state, pages of those jobs, and single jobs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from base64 import b64encode
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
-from ostraka._shared.recipe_keys import QUEUES
-from ostraka.recipes.queue.keys import CLAIM, Entry, Keys
+from ostraka._protocol.browse.versions import read_key
+from ostraka._protocol.queue_counts import Tally, count_jobs
+from ostraka._protocol.queue_keys import CLAIM, ID_DIGITS, TIME_DIGITS, Entry, Keys, holder_of
+from ostraka._protocol.recipe_keys import QUEUES
 from ostraka.v1.common_pb2 import KeyValue
 from ostraka_server.activity.records import printable
 from ostraka_server.api.http.browser.folders import list_prefix
@@ -16,31 +19,25 @@ from ostraka_server.api.http.browser.reader import Reader
 from ostraka_server.api.http.browser.text import Document, command_line, name_of
 from ostraka_server.calls.errors import RequestFailed, invalid
 from ostraka_server.commands.bounds import after_prefix
-from ostraka_server.queues.census import PAGE_KEYS
 
+STATES: Final = ("running", "ready", "delayed", "failed")
 PAGE_QUEUES: Final = 20
 PAGE_JOBS: Final = 20
+READ_KEYS: Final = 100
 TEXT_BYTES_MAX: Final = 4000
 """The size at which the text of a claim or an error is cut off. The SDK never writes a longer error."""
 
 
-class _QueueScan(NamedTuple):
-    """The number of a queue's jobs in each state, and the rows of its running jobs."""
-
-    counts: Document
-    running: list[KeyValue]
-
-
 class _JobPage(NamedTuple):
-    """One page of jobs by their keys, and the id of the job that follows them."""
+    """One page of jobs by their keys, and the cursor of the next page."""
 
     jobs: dict[bytes, Entry]
-    next_id: int | None
+    next: str | None
 
 
 async def queues_document(reader: Reader, first: bytes) -> Document:
     """List one page of queues with their counts."""
-    entries, following = await list_prefix(reader, QUEUES, b"/", first, PAGE_QUEUES)
+    entries, following, _ = await list_prefix(reader, QUEUES, b"/", first, PAGE_QUEUES)
     queues: list[Document] = []
     for entry in entries:
         folder = entry.key.removeprefix(QUEUES)
@@ -49,8 +46,8 @@ async def queues_document(reader: Reader, first: bytes) -> Document:
             break
         name = unquote_to_bytes(folder.removesuffix(b"/"))
         if entry.is_folder and name and reader.may_read(entry.key):
-            scan = await _scan(reader, Keys(name))
-            queues.append(name_of(name) | scan.counts)
+            tally = await count_jobs(Keys(name), reader.range, with_times=False)
+            queues.append(name_of(name) | _counts(tally))
 
     return {
         "queues": queues,
@@ -59,31 +56,28 @@ async def queues_document(reader: Reader, first: bytes) -> Document:
     }
 
 
-async def queue_document(reader: Reader, endpoint: str, name: bytes, running_from: int, failed_from: int) -> Document:
-    """Describe a queue, with one page each of its running and its failed jobs. The pages start at these job ids."""
-    if not name:
-        raise RequestFailed(invalid("the name of a queue must not be empty"))
+async def queue_document(reader: Reader, endpoint: str, name: bytes, cursors: Mapping[str, bytes]) -> Document:
+    """Describe a queue, with one page of its jobs in each state. `cursors` has the start of each page, by state."""
+    keys = _keys_of(name)
+    tally = await count_jobs(keys, reader.range, with_times=False)
+    running = [key for key in tally.running if key >= keys.jobs + cursors["running"]]
+    delayed = await reader.keys(keys.later + cursors["delayed"], keys.end, PAGE_JOBS + 1)
+    failed = await reader.keys(keys.failed + cursors["failed"], after_prefix(keys.failed), PAGE_JOBS + 1)
+    rows: dict[str, Iterable[KeyValue]] = {
+        "running": await _rows_of(reader, running[: PAGE_JOBS + 1]),
+        "ready": await _ready_rows(reader, keys, keys.jobs + cursors["ready"]),
+        "delayed": delayed.kvs,
+        "failed": failed.kvs,
+    }
+    pages = {state: _first_page(keys, rows[state]) for state in STATES}
 
-    keys = Keys(name)
-    scan = await _scan(reader, keys)
-    first_running = keys.job(running_from)
-    running = _first_page(keys, [row for row in scan.running if row.key >= first_running])
-    first_failed = keys.failed + Entry(failed_from).encode()
-    failed_rows = await reader.keys(first_failed, after_prefix(keys.failed), PAGE_JOBS + 1)
-    failed = _first_page(keys, failed_rows.kvs)
+    claim_keys = [key + CLAIM for key in pages["running"].jobs]
+    error_keys = [keys.error(entry.id) for state in ("delayed", "failed") for entry in pages[state].jobs.values()]
+    texts = await reader.values(claim_keys + error_keys)
 
-    claim_keys = [key + CLAIM for key in running.jobs]
-    error_keys = [keys.error(entry.id) for entry in failed.jobs.values()]
-    values = await reader.values(claim_keys + error_keys)
-    texts = {key: printable(value[:TEXT_BYTES_MAX]) for key, value in values.items()}
-
-    def running_job(key: bytes, entry: Entry) -> Document:
-        _, _, worker = texts.get(key + CLAIM, "").partition(" ")  # The worker follows the claim's first word.
-        return _job(key, entry, worker=worker)
-
-    def failed_job(key: bytes, entry: Entry) -> Document:
-        retry = command_line(endpoint, "queue retry", name, b"%d" % entry.id)
-        return _job(key, entry, error=texts.get(keys.error(entry.id), ""), retry=retry)
+    def page_of(state: str) -> Document:
+        jobs = [_job(endpoint, keys, state, key, entry, texts) for key, entry in pages[state].jobs.items()]
+        return {"jobs": jobs, "next": pages[state].next}
 
     commands = {
         "Retry all failed jobs": command_line(endpoint, "queue retry --all", name),
@@ -91,48 +85,71 @@ async def queue_document(reader: Reader, endpoint: str, name: bytes, running_fro
     }
     return {
         "name": name_of(name),
-        "counts": scan.counts,
-        "running": [running_job(key, entry) for key, entry in running.jobs.items()],
-        "failed": [failed_job(key, entry) for key, entry in failed.jobs.items()],
-        "next_running": running.next_id,
-        "next_failed": failed.next_id,
-        "commands": commands if failed.jobs else {},
+        "counts": _counts(tally),
+        **{state: page_of(state) for state in STATES},
+        "commands": commands if pages["failed"].jobs else {},
     }
 
 
-async def _scan(reader: Reader, keys: Keys) -> _QueueScan:
-    """Count the jobs of a queue, and find the running ones.
+async def job_document(
+    reader: Reader, endpoint: str, name: bytes, job_id: int, due_ms: int, has_value: bool
+) -> Document:
+    """Describe one job, with its value unless the page `has_value`. A delayed job is found only by its time."""
+    keys = _keys_of(name)
+    prefixes = {
+        "ready": keys.job(job_id),
+        "failed": keys.failed + Entry(job_id).encode(),
+        "delayed": keys.later + b"%0*d/%b" % (TIME_DIGITS, due_ms, Entry(job_id).encode()),
+    }
+    document: Document = {"name": name_of(name), "job": None}
+    for state, prefix in prefixes.items():
+        rows = (await reader.keys(prefix, after_prefix(prefix), 1)).kvs
+        for key, entry in _first_page(keys, rows).jobs.items():
+            texts = await reader.values([key + CLAIM, keys.error(job_id)])
+            document["job"] = _job(endpoint, keys, "running" if key + CLAIM in texts else state, key, entry, texts)
+            if not has_value:
+                values = (await read_key(reader, key, keys_only=False)).range.kvs
+                document["value"] = b64encode(values[0].value).decode() if values else None
+            return document
+    return document
 
-    The scan for running jobs ends at the first page without one. All later keys are counted as ready jobs, and
-    `is_exact` is false if there are any.
-    """
-    start = keys.jobs
-    end = after_prefix(keys.jobs)
+
+def _keys_of(name: bytes) -> Keys:
+    if not name:
+        raise RequestFailed(invalid("the name of a queue must not be empty"))
+    return Keys(name)
+
+
+async def _ready_rows(reader: Reader, keys: Keys, start: bytes) -> Iterable[KeyValue]:
+    """Return the jobs without a claim from `start` on: all of them, or more than a page."""
     ready: dict[bytes, KeyValue] = {}
-    running: list[KeyValue] = []
-    while True:
-        page = await reader.keys(start, end, PAGE_KEYS)
-        running_before = len(running)
+    claims = 0
+    while len(ready) <= PAGE_JOBS + 1:  # The claim of the last job may not have been read yet.
+        page = await reader.keys(start, after_prefix(keys.jobs), READ_KEYS + 4 * claims)
         for row in page.kvs:
             start = row.key + b"\0"
-            if not row.key.endswith(CLAIM):
+            if row.key.endswith(CLAIM):
+                ready.pop(row.key.removesuffix(CLAIM), None)
+                claims += 1
+            else:
                 ready[row.key] = row
-                continue
-            job = ready.pop(row.key.removesuffix(CLAIM), None)  # A claim directly follows its job.
-            if job is not None:
-                running.append(job)
-        if len(running) == running_before or not page.more:
+        if not page.more:
             break
+    return ready.values()
 
-    unread = await reader.count(start, end) if page.more else 0
-    counts: Document = {
-        "ready": len(ready) + unread,
-        "running": len(running),
-        "delayed": await reader.count(keys.later, keys.end),
-        "failed": await reader.count(keys.failed, after_prefix(keys.failed)),
-        "is_exact": not page.more,
-    }
-    return _QueueScan(counts, running)
+
+async def _rows_of(reader: Reader, wanted: list[bytes]) -> list[KeyValue]:
+    """Return the rows of sorted keys without their values. Keys that lie close together share a read."""
+    rows: list[KeyValue] = []
+    while wanted:
+        page = await reader.keys(wanted[0], wanted[-1] + b"\0", READ_KEYS)
+        rows += [row for row in page.kvs if row.key in wanted]
+        wanted = [key for key in wanted if key > page.kvs[-1].key] if page.more else []
+    return rows
+
+
+def _counts(tally: Tally) -> Document:
+    return {"ready": tally.ready, "running": len(tally.running), "delayed": tally.delayed, "failed": tally.failed}
 
 
 def _first_page(keys: Keys, rows: Iterable[KeyValue]) -> _JobPage:
@@ -141,10 +158,29 @@ def _first_page(keys: Keys, rows: Iterable[KeyValue]) -> _JobPage:
         with suppress(ValueError):  # An application has written another key under the queue's prefix.
             entry = keys.entry(row.key).delivered(row.version - 1)  # Each delivery has written the job's key again.
             if len(jobs) == PAGE_JOBS:
-                return _JobPage(jobs, next_id=entry.id)
+                return _JobPage(jobs, _cursor(keys, row.key, entry))
             jobs[row.key] = entry
-    return _JobPage(jobs, next_id=None)
+    return _JobPage(jobs, None)
 
 
-def _job(key: bytes, entry: Entry, **details: object) -> Document:
-    return {"id": entry.id, "key": quote(key), "deliveries": entry.deliveries, "time_ms": entry.time_ms, **details}
+def _cursor(keys: Keys, key: bytes, entry: Entry) -> str:
+    """Return the part of a job's key that follows its state and determines its place."""
+    padded_id = f"{entry.id:0{ID_DIGITS}}"
+    return f"{entry.time_ms:0{TIME_DIGITS}}/{padded_id}" if key.startswith(keys.later) else padded_id
+
+
+def _job(endpoint: str, keys: Keys, state: str, key: bytes, entry: Entry, texts: Mapping[bytes, bytes]) -> Document:
+    """Describe a job. `texts` has the values of the claims and errors that have been read, by their keys."""
+    worker = holder_of(texts.get(key + CLAIM, b"")[:TEXT_BYTES_MAX])
+    error = texts.get(keys.error(entry.id), b"") if entry.deliveries else b""  # See `Keys.index`.
+    retry = command_line(endpoint, "queue retry", keys.raw_name, b"%d" % entry.id)
+    return {
+        "id": entry.id,
+        "state": state,
+        "deliveries": entry.deliveries,
+        "attempts": entry.attempts,
+        "time_ms": entry.time_ms,
+        "worker": printable(worker.encode()),
+        "error": printable(error[:TEXT_BYTES_MAX]),
+        **({"retry": retry} if state == "failed" else {}),
+    }

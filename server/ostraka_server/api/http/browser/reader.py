@@ -1,14 +1,16 @@
-"""Executes the reads of one HTTP request through the gateway, as the user who sent it."""
+"""Executes the reads of one HTTP request through the gateway."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import Final
 
-from ostraka._browse.levels import granted_spans, span_of
-from ostraka._browse.source import Span
-from ostraka.clock import Clock, next_turn
+from ostraka._protocol.browse.levels import granted_spans, span_of
+from ostraka._protocol.browse.source import Span
+from ostraka._protocol.position import Position
+from ostraka._protocol.snapshots import snapshot_command
+from ostraka._util.clock import Clock, next_turn
 from ostraka.errors import Compacted
 from ostraka.v1.access_pb2 import READ
 from ostraka.v1.common_pb2 import BOUNDED, COMPACTED
@@ -17,6 +19,7 @@ from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka_server.access.guard import ClientCaller
 from ostraka_server.access.rights import Need
 from ostraka_server.api.http.page_server import CONNECTION_S
+from ostraka_server.calls.call import Caller
 from ostraka_server.calls.conditions import is_temporary
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.commands.bounds import FROM_KEY_ON
@@ -25,22 +28,24 @@ from ostraka_server.gateway.unary import execute
 
 PAGE_S: Final = 1.5
 """The time after which a list ends early."""
+SNAPSHOT_S: Final = 0.75
+"""The time for a snapshot of all shards of a list."""
 DETAILS_S: Final = PAGE_S + 1
 """The deadline for the sizes and expiries in a list."""
 REQUEST_S: Final = CONNECTION_S - 1
 """The deadline for all reads. It leaves time to send an error."""
 RETRY_S_MIN: Final = 0.05
 STALENESS_MS: Final = 500
-"""Lists may be this stale, because a follower would otherwise need a round trip to the leader for each folder."""
+"""The views of queues may be this stale, because a follower would otherwise need many round trips to the leader."""
 
 
-class Reader:
-    """The viewer's access to the data. Implements `ostraka._browse.source.Source`.
+class GatewayReader:
+    """The reads of one HTTP request, which share its deadline.
 
     A read raises Compacted if its revision is no longer retained, and RequestFailed for any other error.
     """
 
-    def __init__(self, gateway: Gateway, caller: ClientCaller, clock: Clock) -> None:
+    def __init__(self, gateway: Gateway, caller: Caller, clock: Clock) -> None:
         self._gateway = gateway
         self._caller = caller
         self._clock = clock
@@ -51,23 +56,6 @@ class Reader:
         """Whether a list should end now, and leave the rest to its next page."""
         return self._clock.now() >= self._began + PAGE_S
 
-    @property
-    def is_rate_limited(self) -> bool:
-        """Whether the viewer has a limit on its operations or bytes per second."""
-        user = self._caller.user
-        return user is not None and bool(user.limits.operations_per_s or user.limits.bytes_per_s)
-
-    def may_read(self, prefix: bytes) -> bool:
-        """Return whether the viewer may read all keys with this prefix."""
-        actor = self._caller.actor
-        if actor is None or not actor.enforced:
-            return True
-        return self._caller.rights.allows(Need(READ, *span_of(prefix)))
-
-    async def readable(self, prefix: bytes) -> list[Span]:
-        """Return the parts of a prefix that the viewer may read, in order."""
-        return [span_of(prefix)] if self.may_read(prefix) else granted_spans(prefix, self._caller.rights.grants())
-
     def shard_end(self, key: bytes) -> bytes | None:
         """Return the end of the key's shard, or None for the last shard."""
         return self._gateway.layout.shard_of(key).end or None
@@ -76,6 +64,22 @@ class Reader:
         """Divide keys into one list for each shard."""
         return [list(batch) for _, batch in groupby(sorted(keys), self._gateway.shard_of)]
 
+    async def snapshot(self, spans: Sequence[Span]) -> Position | None:
+        """Return the position of a snapshot of ascending ranges, or None until the upgrade to 0.10 is finished.
+
+        If one of their shards is unavailable, the snapshot covers only the first shard, so that it can still be listed.
+        """
+        reply = await self._execute(snapshot_command(spans), self._clock.now() + SNAPSHOT_S)
+        if reply.HasField("error"):
+            limit = self.shard_end(spans[0][0])
+            first = [(start, min(end or limit, limit)) for start, end in spans if start < limit] if limit else spans
+            reply = await self.read(snapshot_command(first))
+        return Position(reply.snapshot.position) if reply.snapshot.HasField("position") else None
+
+    async def scan(self, request: RangeRequest) -> RangeResponse:
+        """Read the first keys of a range."""
+        return (await self.read(Command(range=request))).range
+
     async def keys(self, start: bytes, end: bytes | None, limit: int) -> RangeResponse:
         """Read the first keys of a range, without their values."""
         return await self._range(start, end, RangeRequest(limit=limit, keys_only=True, without_count=True))
@@ -83,6 +87,12 @@ class Reader:
     async def count(self, start: bytes, end: bytes | None) -> int:
         """Count the keys of a range."""
         return (await self._range(start, end, RangeRequest(count_only=True))).count
+
+    async def range(self, request: RangeRequest) -> RangeResponse:
+        """Execute a range request on data that may be slightly stale."""
+        stale = RangeRequest(strength=BOUNDED, max_staleness_ms=STALENESS_MS)
+        stale.MergeFrom(request)
+        return await self.scan(stale)
 
     async def values(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
         """Return the values of those keys that exist, with one command for each shard. The values must be small."""
@@ -120,7 +130,32 @@ class Reader:
         await next_turn()  # A reply from memory is immediate, so a series of reads would block the event loop.
         return await execute(self._gateway, command, deadline - self._clock.now(), self._caller)
 
-    async def _range(self, start: bytes, end: bytes | None, options: RangeRequest) -> RangeResponse:
-        request = RangeRequest(key=start, range_end=end or FROM_KEY_ON, strength=BOUNDED, max_staleness_ms=STALENESS_MS)
-        request.MergeFrom(options)
-        return (await self.read(Command(range=request))).range
+    async def _range(self, start: bytes, end: bytes | None, request: RangeRequest) -> RangeResponse:
+        request.key = start
+        request.range_end = end or FROM_KEY_ON
+        return await self.range(request)
+
+
+class Reader(GatewayReader):
+    """The viewer's access to the data. Implements `ostraka._protocol.browse.source.Source`."""
+
+    def __init__(self, gateway: Gateway, viewer: ClientCaller, clock: Clock) -> None:
+        super().__init__(gateway, viewer, clock)
+        self._viewer = viewer
+
+    @property
+    def is_rate_limited(self) -> bool:
+        """Whether the viewer has a limit on its operations or bytes per second."""
+        user = self._viewer.user
+        return user is not None and bool(user.limits.operations_per_s or user.limits.bytes_per_s)
+
+    def may_read(self, prefix: bytes) -> bool:
+        """Return whether the viewer may read all keys with this prefix."""
+        actor = self._viewer.actor
+        if actor is None or not actor.enforced:
+            return True
+        return self._viewer.rights.allows(Need(READ, *span_of(prefix)))
+
+    async def readable(self, prefix: bytes) -> list[Span]:
+        """Return the parts of a prefix that the viewer may read, in order."""
+        return [span_of(prefix)] if self.may_read(prefix) else granted_spans(prefix, self._viewer.rights.grants())

@@ -7,8 +7,12 @@ import shlex
 from typing import Final
 from urllib.parse import quote
 
+from ostraka._util.parsing.text import CONTROL_CLASS
+
 Document = dict[str, object]
 
+_UNPRINTABLE: Final = re.compile(f"{CONTROL_CLASS}|[\udc80-\udcff]")
+"""A control character, or the surrogate that stands for a byte of invalid UTF-8."""
 _OUTER_SPACE: Final = re.compile(r"(?<![^/]) | (?![^/])")
 """A space at either end of a name or of a folder in it, where it would be invisible."""
 
@@ -39,11 +43,7 @@ def command_line(endpoint: str, command: str, *arguments: bytes) -> str | None:
 def _escaped(name: bytes) -> str:
     """Return one line of text with an escape for each unprintable byte. Different names have different texts."""
     text = name.decode(errors="surrogateescape").replace("\\", "\\\\")
-    if text.isprintable():
-        return text
-
-    unprintable = (character for character in set(text) if not character.isprintable())
-    return text.translate({ord(character): _byte_escapes(character) for character in unprintable})
+    return _UNPRINTABLE.sub(lambda match: _byte_escapes(match[0]), text)
 
 
 def _byte_escapes(character: str) -> str:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from base64 import b64encode
 from typing import Final
 
-from ostraka._browse.versions import KeyVersion, VersionWalk, last_delete, read_key
-from ostraka._shared.recipe_keys import ROOT
-from ostraka._shared.unix_time import unix_ms_of
+from ostraka._protocol.browse.versions import KeyVersion, VersionWalk, last_delete, read_key
+from ostraka._protocol.recipe_keys import ROOT
+from ostraka._util.unix_time import unix_ms_of
 from ostraka.errors import Compacted
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import TtlRequest
@@ -29,10 +29,11 @@ async def key_document(reader: Reader, endpoint: str, key: bytes, delimiter: byt
 
     row = found.kvs[0]
     ttl = (await reader.read(Command(ttl=TtlRequest(key=key)))).ttl if row.lease else None
-    put = "put --keep-ttl --file FILE" if row.lease else "put --file FILE"
+    condition = f"--if-revision {row.mod_revision}"  # The commands must not undo a change that the viewer has not seen.
+    put = f"put {condition} --keep-ttl --file FILE" if row.lease else f"put {condition} --file FILE"
     commands = {
         "Replace the value": command_line(endpoint, put, key),
-        "Delete the key": command_line(endpoint, "del", key),
+        "Delete the key": command_line(endpoint, f"del {condition}", key),
     }
     return document | {
         "exists": True,

@@ -1,4 +1,4 @@
-// The data browser. It polls the documents of the view that the address names. Data is inserted as text, never as markup.
+// The data browser and the page for locks. It polls the documents of the view that the address names. Data is inserted as text, never as markup.
 "use strict";
 
 const PAUSE_FACTOR = 10; // After two slow refreshes, the pause is this many times as long as one, which limits the load on the node.
@@ -6,8 +6,9 @@ const PAUSE_MAX_MS = 20000;
 const PREVIEW_CHARACTERS = 50000;
 const FORMATS = { json: "JSON", text: "Text", hex: "Hex" };
 const JOB_STATES = ["Ready", "Running", "Delayed", "Failed"];
-const INEXACT = "In a long queue, running jobs that are far behind its first ready job are counted as ready.";
+const EARLIER_PAGES_MAX = 500;
 
+const SITE = location.pathname.endsWith("/locks") ? "locks" : "data"; // The two pages differ in their documents and permissions.
 const main = document.querySelector("main");
 
 // Addresses. Their parameters stay percent-encoded, because a key may not be valid UTF-8.
@@ -35,7 +36,7 @@ function textOf(id) {
 }
 
 // Returns the address of a view. It keeps the current delimiter, unless `place` has one.
-const addressOf = (place) => `#${queryOf("delimiter" in place ? place : { ...place, delimiter: currentPlace().delimiter })}`;
+const addressOf = (place) => `#${queryOf("delimiter" in place ? place : { ...place, delimiter: currentPlace().delimiter }) || "all"}`;
 
 // Elements
 
@@ -61,9 +62,22 @@ function table(columns, rows, ifEmpty) {
   return make("div", "scroll", make("table", "", make("thead", "", head), make("tbody", "", ...body)));
 }
 
-function pager(place, parameter, next, [first, further] = ["First page", "Next page"]) {
-  const back = place[parameter] ? link(first, { ...place, [parameter]: null }) : "";
-  return make("p", "links", back, next === null ? "" : link(further, { ...place, [parameter]: next }));
+// A list can only be read forward, so the page remembers the cursor that precedes each cursor it has offered.
+const earlierPages = new Map(history.state?.earlierPages);
+
+function pager(place, parameter, next, [first, previous, further] = ["First page", "Previous page", "Next page"]) {
+  const pageAt = (cursor) => JSON.stringify([parameter, cursor, place.prefix, place.delimiter, place.key, place.queue, place.search]);
+  if (next !== null) earlierPages.set(pageAt(String(next)), place[parameter] ?? null);
+  history.replaceState({ ...history.state, earlierPages: [...earlierPages].slice(-EARLIER_PAGES_MAX) }, "");
+
+  const earlier = earlierPages.get(pageAt(place[parameter]));
+  const to = (text, cursor) => link(text, { ...place, [parameter]: cursor });
+  const links = [
+    place[parameter] && earlier !== null ? to(first, null) : "",
+    earlier === undefined ? "" : to(previous, earlier),
+    next === null ? "" : to(further, next),
+  ];
+  return make("p", "links", ...links);
 }
 
 // Returns a button that copies the result of `getText`. If the browser forbids that, it selects the element `shown` instead.
@@ -127,9 +141,9 @@ function pathSection(path) {
   return section("title", ids, () => [ids.length ? title(link("All keys", { prefix: "" }), " \u203a ", ...parts.map(element)) : title("All keys")]);
 }
 
-function totalsSection(facts, remark) {
+function totalsSection(facts) {
   const item = ([name, value]) => make("li", "", make("span", "", name), make("strong", "", value));
-  return section("totals", [facts, remark], () => [Object.assign(make("ul", "", ...facts.map(item)), { id: "totals" }), note(remark)]);
+  return section("totals", facts, () => [Object.assign(make("ul", "", ...facts.map(item)), { id: "totals" })]);
 }
 
 function commandsSection(commands) {
@@ -142,11 +156,12 @@ function show(sections) {
   list(main, sections, ({ name }) => name, () => make("section"), (element, { content, build }) => {
     if (element.shown === location.hash + content) return;
     element.shown = location.hash + content;
-    const focused = element.contains(document.activeElement) ? nameOf(document.activeElement) : null;
+    const index = controlsIn(element).indexOf(document.activeElement);
+    const focused = index < 0 ? null : nameOf(document.activeElement);
     element.replaceChildren(...build());
     if (focused === null) return;
-    const controls = [...element.querySelectorAll("a, button, pre")];
-    const successor = controls.find((control) => nameOf(control) === focused) ?? controls[0]; // A busy key's whole history may be new.
+    const controls = controlsIn(element);
+    const successor = controls.find((control) => nameOf(control) === focused) ?? controls[index] ?? controls[0]; // A busy key's whole history may be new.
     (successor ?? main).focus({ preventScroll: true });
   });
 }
@@ -161,7 +176,8 @@ function expiry({ expires, ttl_ms }) {
 async function folderView(place, get, memory) {
   // The node reads a value to find its size, so the request lists the sizes that are known.
   const known = memory.sizes ?? {};
-  const { name, path, entries, next, is_restricted } = await get("folder", { ...place, sized: Object.keys(known).join() });
+  const { name, path, entries, next, is_restricted, is_denied } = await get("folder", { ...place, sized: Object.keys(known).join() });
+  showScope(path.slice(0, -1));
   const sizes = entries.map((entry) => [entry.tag, entry.size ?? known[entry.tag]]);
   memory.sizes = Object.fromEntries(sizes.filter(([, size]) => size !== undefined));
 
@@ -173,10 +189,10 @@ async function folderView(place, get, memory) {
   ];
   const shown = entries.map((entry) => [entry.id, factsOf(entry)]);
   const ifEmpty = next === null ? "No keys found. To see the history of a deleted key, enter its name and choose Open key." : "No keys found so far.";
-  return [pathSection(path), section("entries", [shown, next, is_restricted], () => [
-    note(is_restricted && "Only the keys that you may read are listed."),
+  return [pathSection(path), section("entries", [shown, next, is_restricted, is_denied], () => [
+    note(is_restricted && !is_denied && "Only the keys that you may read are listed."),
     pager(place, "from", next),
-    table({ Name: "name", Size: "number", Expires: "number", Version: "number minor", Revision: "number minor" }, entries.map(row), ifEmpty),
+    table({ Name: "name", Size: "number", Expires: "number", Version: "number minor", Revision: "number minor" }, entries.map(row), is_denied ? "Your user lacks the permission read on these keys." : ifEmpty),
     entries.length > 20 ? pager(place, "from", next) : "",
   ])];
 }
@@ -197,6 +213,16 @@ async function readVersions({ key, revision, until }, state, get) {
   return { history, selected, previous: selected.revision > 1 ? await valueAt(selected.revision - 1) : {} };
 }
 
+const chosenFormat = (place, formats) => (formats.includes(place.format) ? place.format : formats[0]);
+
+function formattedValue(place, value, heading) {
+  const format = chosenFormat(place, value.formats);
+  const formats = make("span", "links", ...value.formats.map((option) => link(FORMATS[option], { ...place, format: option }, option === format)));
+  const shown = value.bytes.length ? block("Value", linesOf(value, format), format) : make("p", "", "The value is empty.");
+  if (value.bytes.length) formats.append(copyButton("Copy the value", shown, () => copyOf(value, format)));
+  return [title(formats, heading), shown];
+}
+
 function valueElements(place, selected, previous) {
   if (!selected) return [title("Value"), make("p", "", "No version of this key was found.")];
   const { value, revision } = selected.value ? selected : previous;
@@ -205,20 +231,12 @@ function valueElements(place, selected, previous) {
     return [title(`Revision ${selected.revision}`), make("p", "", why)];
   }
 
-  const choose = (formats) => (formats.includes(place.format) ? place.format : formats[0]);
-  const format = choose(value.formats);
-  const formats = make("span", "links", ...value.formats.map((option) => link(FORMATS[option], { ...place, format: option }, option === format)));
-  const lines = linesOf(value, format);
-  const shown = value.bytes.length ? block("Value", lines, format) : make("p", "", "The value is empty.");
-  if (value.bytes.length) formats.append(copyButton("Copy the value", shown, () => copyOf(value, format)));
-  const elements = [
-    title(formats, selected.value ? `Value at revision ${revision}` : `Value before the delete at revision ${selected.revision}`),
-    shown,
-  ];
+  const heading = selected.value ? `Value at revision ${revision}` : `Value before the delete at revision ${selected.revision}`;
+  const elements = formattedValue(place, value, heading);
   if (!selected.value || !previous.value) return elements;
 
-  const common = choose(value.formats.filter((option) => previous.value.formats.includes(option)));
-  const changes = differences(linesOf(previous.value, common), common === format ? lines : linesOf(value, common));
+  const common = chosenFormat(place, value.formats.filter((option) => previous.value.formats.includes(option)));
+  const changes = differences(linesOf(previous.value, common), linesOf(value, common));
   const same = previous.value.text === value.text ? "The value is the same." : "Only the formatting differs.";
   const hasChanges = changes.some((line) => !line.startsWith(" "));
   return [...elements, title(`Changes from revision ${previous.revision}`), hasChanges ? block("Changes", changes, common, marked) : make("p", "", same)];
@@ -248,7 +266,7 @@ async function keyView(place, get, memory) {
     section("history", [history, selected?.revision], () => [
       title(make("span", "links", place.revision ? link("Follow the latest", { key: place.key, format: place.format }) : ""), "History"),
       table({ Revision: "", Change: "", "Approximate time": "time" }, history.versions.map(row), "No versions found."),
-      pager(place, "until", history.next, ["Newest", "Older"]),
+      pager(place, "until", history.next, ["Newest", "Newer", "Older"]),
       note(history.oldest && `The history before revision ${history.oldest} has been compacted.`),
     ]),
     commandsSection(state.commands),
@@ -265,28 +283,98 @@ async function queuesView(place, get) {
     note(is_restricted && "Listing all queues needs the permission read on the prefix _recipes/queue/. Enter the name of a queue to open it."),
     table(columns, queues.map(row), is_restricted ? "" : "No queues found."),
     pager(place, "from", next),
-    note(queues.some((queue) => !queue.is_exact) && INEXACT),
   ])];
 }
 
+const timeOf = (job) => (job.time_ms ? dateTime(job.time_ms) : "unknown");
+const TIME_HEADINGS = { running: "Ready since", ready: "Ready since", delayed: "Due at", failed: "Failed at" };
+
+// The heading and the content of the last column of the jobs in each state, in the order of the page.
+const JOB_DETAILS = {
+  running: ["Worker", (job) => plain(job.worker || "unknown")],
+  failed: ["Error, and the command to retry", (job) => make("div", "", plain(job.error), command(job.retry))],
+  ready: ["", () => ""],
+  delayed: ["Last error", (job) => plain(job.error)],
+};
+
 async function queueView(place, get) {
-  const { name, counts, running, failed, next_running, next_failed, commands } = await get("queue", place);
-  const start = (job) => [link(job.id, { key: job.key }), job.deliveries];
-  const failedRow = (job) => [...start(job), job.time_ms ? dateTime(job.time_ms) : "", make("div", "", plain(job.error), command(job.retry))];
+  const queue = await get("queue", place);
+  const { name, counts } = queue;
+  const jobsSection = ([state, [detailHeading, detailOf]]) => section(state, queue[state], () => {
+    const addressOfJob = (job) => ({ queue: name.id, job: job.id, due: state === "delayed" ? job.time_ms : null });
+    const row = (job) => [link(job.id, addressOfJob(job)), job.attempts, timeOf(job), detailOf(job)];
+    return [
+      title(`${state[0].toUpperCase()}${state.slice(1)} jobs`),
+      table({ Job: "", Attempts: "number", [TIME_HEADINGS[state]]: "time", [detailHeading]: "name" }, queue[state].jobs.map(row), "None."),
+      pager(place, state, queue[state].next),
+    ];
+  });
   return [
     section("title", name, () => [title(link("All queues", { queues: "" }), " \u203a ", plain(name.text))]),
-    totalsSection(JOB_STATES.map((state) => [state, countOf(counts, state)]), !counts.is_exact && INEXACT),
-    section("running", [running, next_running], () => [
-      title("Running jobs"),
-      table({ Job: "", Deliveries: "number", Worker: "name" }, running.map((job) => [...start(job), plain(job.worker || "unknown")]), "None."),
-      pager(place, "running", next_running),
-    ]),
-    section("failed", [failed, next_failed], () => [
-      title("Failed jobs"),
-      table({ Job: "", Deliveries: "number", "Failed at": "time", "Error, and the command to retry": "name" }, failed.map(failedRow), "None."),
-      pager(place, "failed", next_failed),
-    ]),
-    commandsSection(commands),
+    totalsSection(JOB_STATES.map((state) => [state, countOf(counts, state)])),
+    ...Object.entries(JOB_DETAILS).map(jobsSection),
+    commandsSection(queue.commands),
+  ];
+}
+
+async function jobView(place, get, memory) {
+  // The value of a job never changes, so it is transferred once.
+  const { name, job, value } = await get("job", { ...place, has_value: memory.value ? 1 : null });
+  if (value != null) memory.value = decode(value);
+
+  const path = [link("All queues", { queues: "" }), " \u203a ", link(name.text, { queue: name.id }), " \u203a ", plain(`Job ${place.job}`)];
+  const heading = section("title", name, () => [title(...path)]);
+  if (!job) return [heading, section("missing", "", () => [make("p", "", "This job has finished, was deleted, or has been delayed until another time.")])];
+
+  const facts = [["State", job.state], ["Attempts", job.attempts], ["Deliveries", job.deliveries], [TIME_HEADINGS[job.state], timeOf(job)]];
+  return [
+    heading,
+    totalsSection(facts),
+    section("worker", job.worker, () => (job.worker ? [title("Worker"), make("p", "name", plain(job.worker))] : [])),
+    section("error", job.error, () => (job.error ? [title("Last error"), block("Last error", [job.error], "text")] : [])),
+    section("content", Boolean(memory.value), () => (memory.value ? formattedValue(place, memory.value, "Value") : [])),
+    commandsSection("retry" in job ? { "Retry the job": job.retry } : {}),
+  ];
+}
+
+const contenderOf = ({ name, role }) => plain((name || "unknown") + (role ? ` (${role})` : ""));
+const moreThan = (shown, count) => (count > shown.length ? `and ${whole.format(count - shown.length)} more` : "");
+
+async function locksView(place, get) {
+  const { locks, next } = await get("list", place);
+  const columns = { Name: "name half", Kind: "", Holders: "name half", Waiting: "number", "Longest wait": "number" };
+  const row = (lock) => [
+    link(lock.text, { lock: lock.id }),
+    lock.kind,
+    make("span", "", ...lock.holders.map(contenderOf), ` ${moreThan(lock.holders, lock.holding)}`),
+    whole.format(lock.waiting),
+    lock.waiting ? duration(lock.longest_wait_ms) : "",
+  ];
+  const shown = locks.map((lock) => row(lock).map((cell) => cell.textContent ?? cell));
+  const ifEmpty = next === null ? "No lock is in use" : "No lock has been found so far";
+  const heading = place.search ? [link("All locks", {}), " \u203a Names that contain ", plain(textOf(place.search))] : ["All locks"];
+  return [section("title", "", () => [title(...heading)]), section("locks", [shown, next], () => [
+    pager(place, "from", next),
+    table(columns, locks.map(row), `${ifEmpty}${place.search ? " with such a name" : ""}.`),
+    locks.length > 20 ? pager(place, "from", next) : "",
+  ])];
+}
+
+async function lockView(place, get) {
+  const { text, kind, is_recipe, holding, waiting, holders, waiters } = await get("lock", place);
+  const contendersSection = (heading, contenders, count, timeHeading) => {
+    const rows = contenders.map((contender, index) => [index + 1, contenderOf(contender), duration(contender.ms)]);
+    return section(heading.toLowerCase(), [contenders.map(({ name, role, ms }) => [name, role, duration(ms)]), count], () => [
+      title(heading),
+      table({ Place: "number", Client: "name", [timeHeading]: "number" }, rows, "None."),
+      note(moreThan(contenders, count)),
+    ]);
+  };
+  return [
+    section("title", text, () => [title(link("All locks", {}), " \u203a ", plain(text))]),
+    totalsSection([["Kind", kind], ["Holders", whole.format(holding)], ["Waiting", whole.format(waiting)]]),
+    contendersSection("Holders", holders, holding, is_recipe ? "Waited and held for" : "Held for"),
+    contendersSection("Waiters", waiters, waiting, "Waiting for"),
   ];
 }
 
@@ -297,11 +385,11 @@ let visit = null; // The current address, with its memory, its timer and the con
 async function request(name, parameters, aborted) {
   const headers = requestHeaders();
   const signal = AbortSignal.any([aborted, AbortSignal.timeout(TIMEOUT_MS)]);
-  const response = await fetch(`data/${name}.json?${queryOf(parameters)}`, { headers, signal });
+  const response = await fetch(`${SITE}/${name}.json?${queryOf(parameters)}`, { headers, signal });
   const isJson = response.headers.get("Content-Type")?.startsWith("application/json");
   const body = isJson ? await response.json() : { error: `HTTP status ${response.status} ${response.statusText}` };
   aborted.throwIfAborted();
-  if (body.error) throw Object.assign(new Error(body.error), { status: response.status, needsToken: body.needs_token });
+  if (body.error) throw Object.assign(new Error(body.error), { status: response.status, body });
 
   showAccess(body.access);
   say(byId("cluster"), body.cluster);
@@ -310,22 +398,25 @@ async function request(name, parameters, aborted) {
 
 function report(text, state = "bad") {
   byId("summary").dataset.state = state;
-  say(byId("summary"), text);
+  sayMessage(byId("summary"), text);
   document.body.classList.toggle("outdated", text !== "");
 }
 
-// Shows why a refresh has failed, and returns whether to repeat it. Repeating a denied request would only fill the audit log.
-function reportFailure({ status, message, needsToken }, hasData) {
-  const isTemporary = !status || status === 429 || status >= 500;
-  if (!isTemporary || !hasData) main.replaceChildren();
+// Removes everything that the data has left on the page.
+function clear() {
+  main.replaceChildren();
+  showScope([]);
+  document.title = "Ostraka";
+  shownAddress = null;
+}
 
-  if (needsToken) {
-    const why = token ? `Access denied: ${message}` : "Enter a token to see the data.";
-    report(IS_PRIVATE ? why : NOT_PRIVATE);
-    token = "";
-    showAccess();
-    byId("login").hidden = !IS_PRIVATE;
-    byId("token").focus();
+// Shows why a refresh has failed, and returns whether to repeat it. Repeating a denied request would only fill the audit log.
+function reportFailure({ status, message, body }, hasData) {
+  const isTemporary = !status || status === 429 || status >= 500;
+  if (!isTemporary || !hasData) clear();
+
+  if (body?.needs_token || body?.needs_permission) {
+    report(askForToken(body, SITE === "locks" ? "the locks" : "the data"));
   } else {
     const problem = status === 403 ? "Access denied" : "Cannot read the data";
     const why = status ? `${problem}: ${message}` : "This node is not responding.";
@@ -335,8 +426,9 @@ function reportFailure({ status, message, needsToken }, hasData) {
 }
 
 function viewOf(place) {
+  if (SITE === "locks") return "lock" in place ? lockView : locksView;
   if ("key" in place) return keyView;
-  if ("queue" in place) return queueView;
+  if ("queue" in place) return "job" in place ? jobView : queueView;
   return "queues" in place ? queuesView : folderView;
 }
 
@@ -352,10 +444,7 @@ async function refresh(current) {
     report("");
     byId("login").hidden = true;
     document.title = `${main.firstChild.textContent.replace(/^All \w+ . /, "")} - Ostraka`;
-    if (!current.hasData && current.takesFocus) {
-      scrollTo(0, 0);
-      if (!main.contains(document.activeElement)) main.focus({ preventScroll: true });
-    }
+    restorePosition(current.takesFocus);
     current.hasData = true;
   } catch (error) {
     if (error.status !== 429) current.memory = {}; // Reading everything again would exceed a rate limit again.
@@ -369,18 +458,46 @@ async function refresh(current) {
   current.timer = setTimeout(() => (document.hidden ? document.body.classList.add("outdated") : refresh(current)), pause);
 }
 
+let scope = ""; // The id of the open folder, within which the search field finds names.
+
+function showScope(folders) {
+  scope = folders.map((folder) => folder.id).join("");
+  byId("scope").hidden = !scope;
+  say(byId("scope").querySelector("bdi"), folders.map((folder) => folder.text).join(""));
+}
+
+// The label of the search field, the parameter that it sets and the label of its button, for each link of the navigation.
+const SEARCHES = {
+  locks: ["Part of a name", "search", "Find"],
+  keys: ["Prefix or key", "prefix", "List prefix"],
+  queues: ["Name of a queue", "queue", "Open queue"],
+};
+
+function showControls(place) {
+  const ofData = "queue" in place || "queues" in place ? "queues" : "keys";
+  const tab = SITE === "locks" ? "locks" : ofData;
+  for (const name of Object.keys(SEARCHES)) byId(`to-${name}`).ariaCurrent = name === tab ? "page" : null;
+
+  const [label, value, textContent] = SEARCHES[tab];
+  byId("name").ariaLabel = byId("name").placeholder = label;
+  Object.assign(byId("open-list"), { value, textContent });
+  byId("open-key").hidden = byId("levels").hidden = tab !== "keys";
+  byId("delimiter").value = textOf(place.delimiter ?? "");
+  showScope([]);
+
+  // Within a page, a link changes only the fragment, which keeps the token in memory.
+  if (SITE === "locks") {
+    byId("to-locks").href = addressOf({});
+    say(byId("permission"), "monitor");
+  } else {
+    byId("to-keys").href = addressOf({ prefix: "" });
+    byId("to-queues").href = addressOf({ queues: "" });
+  }
+}
+
 function navigate() {
   const place = currentPlace();
-  const isQueues = "queue" in place || "queues" in place;
-  byId("to-keys").ariaCurrent = isQueues ? null : "page";
-  byId("to-queues").ariaCurrent = isQueues ? "page" : null;
-  byId("name").ariaLabel = byId("name").placeholder = isQueues ? "Name of a queue" : "Prefix or key, such as orders/";
-  Object.assign(byId("open-list"), isQueues ? { value: "queue", textContent: "Open queue" } : { value: "prefix", textContent: "List prefix" });
-  byId("open-key").hidden = isQueues;
-  byId("levels").hidden = isQueues;
-  byId("delimiter").value = textOf(place.delimiter ?? "");
-  byId("to-keys").href = addressOf({ prefix: "" });
-  byId("to-queues").href = addressOf({ queues: "" });
+  showControls(place);
 
   visit?.controller.abort();
   clearTimeout(visit?.timer);
@@ -403,13 +520,16 @@ byId("levels").addEventListener("submit", (event) => {
 });
 byId("jump").addEventListener("submit", (event) => {
   event.preventDefault();
-  const id = idOf(byId("name").value);
+  const typed = idOf(byId("name").value);
   const kind = event.submitter.value;
-  const overview = kind === "queue" ? { queues: "" } : { prefix: "" };
+  const isWholeName = textOf(typed).startsWith(textOf(scope)); // The viewer has pasted a key of the open folder.
+  const id = isWholeName ? typed : scope + typed;
+  const overview = { queue: { queues: "" }, search: {} }[kind] ?? { prefix: "" };
   goTo(id ? { [kind]: id } : overview);
 });
 onToken(() => {
-  main.replaceChildren();
+  clear();
+  byId("name").value = "";
   navigate();
 });
 window.addEventListener("hashchange", navigate);

@@ -139,8 +139,9 @@ function describeRange({ start, bytes }) {
 function showDetail() {
   for (const cell of byId("map").querySelectorAll(".selected")) cell.classList.remove("selected");
   const group = mapped.placement.groups.find(({ shard }) => shard === selected);
+  byId("map-detail").classList.toggle("chosen", Boolean(group));
   if (!group) {
-    say(byId("map-detail"), "Point at a column or tap it for details. The column 'sys' is the system group.");
+    sayMessage(byId("map-detail"), "Point at a column or tap it for details. The column 'sys' is the system group.");
     return;
   }
   for (const cell of byId("map").querySelectorAll(`[data-shard="${group.shard}"]`)) cell.classList.add("selected");
@@ -151,7 +152,7 @@ function showDetail() {
   const voters = group.voters.map((node) => describeVoter(group, node));
   const about = shard ? describeRange(shard) : "";
   const change = move ? ` Move from ${move.from.join(", ") || "none"} to ${move.to.join(", ") || "none"}: ${moveState(move)[0]}` : "";
-  say(byId("map-detail"), `${groupName(selected)}${about}. Voters: ${voters.join(", ") || "all unreachable"}.${change}`);
+  sayMessage(byId("map-detail"), `${groupName(selected)}${about}. Voters: ${voters.join(", ") || "all unreachable"}.${change}`);
 }
 
 // Returns the tables that show all groups within a width. Groups that do not fit continue in further tables.
@@ -204,6 +205,10 @@ document.getElementById("map").addEventListener("pointerover", ({ target }) => {
   const number = target.closest("[data-shard]")?.dataset.shard;
   if (number === undefined) return;
   selected = Number(number);
+  showDetail();
+});
+document.getElementById("map").addEventListener("mouseleave", () => {
+  selected = null;
   showDetail();
 });
 window.addEventListener("resize", () => mapped && showMap(mapped));

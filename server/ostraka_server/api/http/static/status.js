@@ -6,7 +6,8 @@ const CHECK_EVERY_MS = 250;
 const PLANNED_MAX = 3;
 const WIDTH = 120, HEIGHT = 28;
 
-const STATES = { serving: "serving", starting: "not ready", silent: "not responding", unreachable: "unreachable" };
+const STATES = { serving: "serving", starting: "not ready", silent: "not responding", unreachable: "unreachable", unknown: "unknown" };
+const CONCLUSIONS = ["node_down", "node_dead", "shard_unavailable"]; // The kinds of events that a node infers from the silence of others.
 const REASONS = { decommission: "node is leaving", surplus: "too many voters", zones: "zone spread", space: "disk space" };
 
 function size(bytes) {
@@ -15,12 +16,12 @@ function size(bytes) {
   return bytes < 2 ** 30 ? `${whole.format(bytes / 2 ** 20)} MiB` : `${fine.format(bytes / 2 ** 30)} GiB`;
 }
 
-// Renders the rows of a table. Each cell is [text, class]. On narrow screens, each cell shows its column's heading.
+// Renders the rows of a table. Each cell is [text, class], and a name may have an address. On narrow screens, each cell shows its column's heading.
 function rows(id, items, key, cells) {
   const headings = byId(id).closest("table").querySelectorAll("th");
-  const newCell = ([, className]) => {
+  const newCell = ([, className, href]) => {
     const cell = make("td", className);
-    if (className === "name") cell.append(make("bdi"));
+    if (className === "name") cell.append(href ? Object.assign(make("a", "", make("bdi")), { href }) : make("bdi"));
     return cell;
   };
   const newRow = (item) => make("tr", "", ...cells(item).map(newCell));
@@ -29,7 +30,8 @@ function rows(id, items, key, cells) {
       const cell = row.children[index];
       cell.className = className;
       cell.dataset.heading = headings[index].textContent;
-      say(cell.querySelector("bdi") ?? cell, text);
+      if (className.startsWith("prose")) sayMessage(cell, text);
+      else say(cell.querySelector("bdi") ?? cell, text);
     });
   };
 
@@ -152,8 +154,8 @@ const omitted = ({ unknown_shards: count }) => (count ? ` This omits ${counted(c
 function showPending({ nodes, pending }) {
   const nextStep = ({ node: name, problem }) => {
     if (problem) return [`Rejected: ${problem}`, "prose bad"];
-    if (nodes.some((node) => node.node === name)) return [`Run "ostraka node replace ${name}".`, "prose"];
-    return [`Run "ostraka node add ${name}" or "ostraka node replace OLD ${name}".`, "prose"];
+    if (nodes.some((node) => node.node === name)) return [`Run \`ostraka node replace ${name}\`.`, "prose"];
+    return [`Run \`ostraka node add ${name}\` or \`ostraka node replace OLD ${name}\`.`, "prose"];
   };
   rows("pending", pending, (node) => node.node, (node) => [[node.node, "name"], [node.address, "name"], [node.zone, "name"], nextStep(node)]);
   byId("pending").closest("section").hidden = pending.length === 0;
@@ -201,7 +203,7 @@ function lastBackup(ms) {
 }
 
 // Returns the name, the value and a remark for each total. A sum is a lower bound if the count of a shard is missing.
-function totals({ nodes, shards, last_backup_ms: backup }) {
+function totals({ nodes, shards, last_backup_ms: backup, is_cut_off: isCutOff }) {
   const ofShards = (field, format, remark) => {
     const missing = shards.filter((shard) => shard[field] === null).length;
     if (missing === shards.length) return ["unknown", ""];
@@ -210,7 +212,7 @@ function totals({ nodes, shards, last_backup_ms: backup }) {
   };
   const outOf = (items, test, remark) => [`${items.filter(test).length} of ${items.length}`, remark, !items.every(test)];
 
-  return [
+  const known = [
     ["Nodes", ...outOf(nodes, (node) => node.state === "serving", "serving")],
     ["Shards", ...outOf(shards, (shard) => shard.leader, "with a leader")],
     ["Keys", ...ofShards("keys", whole.format, "")],
@@ -219,6 +221,7 @@ function totals({ nodes, shards, last_backup_ms: backup }) {
     ["Reads/s", ...ofShards("reads_per_s", whole.format, "")],
     ["Last backup", ...lastBackup(backup)],
   ];
+  return isCutOff ? known.map(([name]) => [name, "unknown", ""]) : known;
 }
 
 function showTotal(item, [name, value, remark, isBad]) {
@@ -264,16 +267,17 @@ function showTop({ top }) {
 
   const own = top.restricted ? " Only an admin sees the requests of other users." : "";
   const missing = top.missing_nodes.length ? ` This omits the requests to ${top.missing_nodes.join(", ")}.` : "";
-  say(byId("top-note"), `Estimated from a sample of the last ${duration(top.window_ms)}. "ostraka top" shows more.${own}${missing}`);
+  sayMessage(byId("top-note"), `Estimated from a sample of the last ${duration(top.window_ms)}. \`ostraka top\` shows more.${own}${missing}`);
 }
 
 const numberCell = (value) => [value === null ? "" : whole.format(value), "number"];
 
-function showShards({ shards }) {
+function showShards({ shards, is_cut_off: isCutOff }) {
+  const noLeader = isCutOff ? ["unknown", "planned"] : ["none", "bad leaderless"];
   rows("shards", shards, (shard) => shard.shard, (shard) => [
     [String(shard.shard), ""],
     [shard.start || "(start of key space)", "name"],
-    shard.leader ? [shard.leader, ""] : ["none", "bad leaderless"],
+    shard.leader ? [shard.leader, ""] : noLeader,
     shard.recounting ? ["counting", "number planned"] : numberCell(shard.keys),
     [size(shard.bytes), "number"],
     numberCell(shard.writes_per_s),
@@ -281,6 +285,12 @@ function showShards({ shards }) {
     [shard.voters.join(", "), "name"],
     [behind(shard), "lag"],
   ]);
+}
+
+// Each holder or waiter of a recipe holds a lock of its own, whose name would mean nothing to the viewer.
+function lockName({ name }) {
+  const [, kind, recipe] = name.match(/^_recipes\/(semaphore|rwlock|barrier)\/([^/]+)\/line\//) ?? [];
+  return kind ? `${recipe.replaceAll("%2F", "/").replaceAll("%25", "%")} (a place in the line of this ${kind})` : name;
 }
 
 function showLocks(cluster) {
@@ -291,8 +301,8 @@ function showLocks(cluster) {
   const caveat = isReady ? "" : ` This may be outdated, because ${cluster.node} is not ready.`;
   say(byId("locks-count"), summary + omitted(cluster.locks) + caveat);
 
-  rows("locks", locks, (lock) => lock.name, (lock) => [
-    [lock.name, "name"], [lock.holder || "unknown", "name"], [duration(lock.held_ms), "number"], numberCell(lock.waiting),
+  rows("locks", locks, (lock) => lock.id, (lock) => [
+    [lockName(lock), "name", `locks#lock=${lock.id}`], [lock.holder || "unknown", "name"], [duration(lock.held_ms), "number"], numberCell(lock.waiting),
   ]);
 }
 
@@ -307,11 +317,28 @@ function showTransactions(cluster) {
   ]);
 }
 
+function showOtherPages({ nodes, node: own }) {
+  // A loopback address leads to the viewer's computer, which has that node only if it also has this one.
+  const isUseful = ({ node, page }) => node !== own && page && (isLoopback(location.hostname) || !isLoopback(new URL(page).hostname));
+  const others = nodes.filter(isUseful);
+  list(byId("other-pages"), others, ({ node }) => node, ({ node }) => make("a", "", node), (link, { page }) => (link.href = page));
+  byId("others").hidden = others.length === 0;
+}
+
+// A node that is cut off cannot distinguish a failure of the others from one of its own network, so its conclusions are left out.
+function asFarAsKnown(cluster) {
+  if (!cluster.is_cut_off) return cluster;
+  const nodes = cluster.nodes.map((node) => (["unreachable", "silent"].includes(node.state) ? { ...node, state: "unknown", dead: false } : node));
+  const events = cluster.events.filter((event) => event.id || !CONCLUSIONS.includes(event.kind));
+  return { ...cluster, nodes, events, shards: cluster.shards.map((shard) => ({ ...shard, reads_per_s: null })) };
+}
+
 function show(cluster) {
   const newTotal = () => make("li", "", make("span"), make("strong"), make("small"));
   say(byId("cluster"), cluster.cluster);
   list(byId("nodes"), cluster.nodes, (node) => node.node, newNode, showNode);
   list(byId("totals"), totals(cluster), ([name]) => name, newTotal, showTotal);
+  showOtherPages(cluster);
   showPending(cluster);
   showMoves(cluster);
   showLinks(cluster);
@@ -323,6 +350,7 @@ function show(cluster) {
 
   document.querySelector("main").hidden = false;
   showMap(cluster); // It measures the page, which must be visible.
+  restorePosition();
 }
 
 // Ages are measured with two clocks: the monotonic clock can stop while the computer sleeps, and the wall clock can be set back.
@@ -335,17 +363,14 @@ let rejection = ""; // Why the node has refused to return the data, if it has.
 
 const REJECTIONS = [403, 429, 503];
 
-// Hides the data, and asks for a token unless it would be sent without encryption.
-function askForToken(why) {
-  rejection = IS_PRIVATE ? why : NOT_PRIVATE;
+// Hides the data after a denial.
+function showDenial(body) {
+  rejection = askForToken(body, "the status");
   latest = null;
-  showAccess({ mode: token ? "on" : "off" });
   say(byId("source"), "");
+  byId("others").hidden = true;
   document.body.classList.remove("outdated");
   document.querySelector("main").hidden = true;
-  const wasHidden = byId("login").hidden;
-  byId("login").hidden = !IS_PRIVATE;
-  if (wasHidden) byId("token").focus();
 }
 
 // Returns the state of the summary, and its sentences.
@@ -358,7 +383,7 @@ function verdict(isOutdated) {
   const remarks = warnings.map((warning) => `Warning: ${warning}`);
   const remaining = moves.filter((move) => move.state !== "blocked").length;
   if (remaining) remarks.push(`Replicas are moving: ${counted(remaining, "move")} left.`);
-  if (placement.paused) remarks.push('Automatic placement is paused, so nothing is repaired or balanced. Run "ostraka placement --resume".');
+  if (placement.paused) remarks.push('Automatic placement is paused, so nothing is repaired or balanced. Run `ostraka placement --resume`.');
   else if (placement.suspended) remarks.push(`Automatic placement is suspended: ${placement.suspended}`);
 
   if (problems.length) return ["bad", [...problems, ...remarks]];
@@ -366,18 +391,12 @@ function verdict(isOutdated) {
   return [warnings.length ? "warning" : "good", [healthy, ...remarks]];
 }
 
-// Lets a long list of shards wrap after its commas instead of inside a number.
-function sayWrapped(element, text) {
-  if (element.textContent === text) return;
-  element.replaceChildren(...text.split(/(?<=,)(?=\d)/).flatMap((part) => [part, make("wbr")]));
-}
-
 // Updates everything that depends on the age of the data.
 function showSummary() {
   const isOutdated = latest !== null && (hasFailed || rejection !== "" || msSince(latest.requestedAt) > OUTDATED_MS);
   const [state, sentences] = verdict(isOutdated);
   byId("summary").dataset.state = state;
-  list(byId("summary"), sentences, (text) => text, () => make("p"), sayWrapped);
+  list(byId("summary"), sentences, (text) => text, () => make("p"), sayMessage);
   if (!latest) return;
   const { cluster, node } = latest.cluster;
   document.title = `${{ good: "", warning: "! ", waiting: "? ", bad: "! " }[state]}${cluster} - Ostraka`;
@@ -402,16 +421,14 @@ async function refresh() {
     if (request !== requests) return;
     hasFailed = false;
     if (response.status === 403) {
-      const why = body.needs_token && !token ? "Enter a token to see the status." : `Access denied: ${body.error}`;
-      if (body.needs_token) token = ""; // A valid token is kept, because its user may be allowed to read keys.
-      askForToken(why);
+      showDenial(body);
       return showSummary(); // Further requests would only add failures to the audit log.
     }
     rejection = response.ok ? "" : `This node cannot show the status: ${body.error}`;
     if (response.ok) {
       byId("login").hidden = true;
       showAccess(body.access);
-      show(body);
+      show(asFarAsKnown(body));
       latest = { cluster: body, requestedAt };
     }
   } catch {

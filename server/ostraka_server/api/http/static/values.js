@@ -4,6 +4,8 @@
 const INDENT_MAX = 20; // Without a limit, deeply nested JSON would grow quadratically.
 const EDITS_MAX = 1000;
 const CONTEXT_LINES = 2;
+// ASCII, and the characters that the node escapes in names too.
+const ESCAPED = /[\0-\x9f\p{Cs}\p{Bidi_Control}\u200b\u2028\u2029\u2060-\u206f\ufeff\ufff9-\ufffb\u{e0000}-\u{e007f}]/u;
 const HEX = Array.from({ length: 256 }, (_, byte) => byte.toString(16).padStart(2, "0"));
 
 // Returns the bytes of a value, its text if it has one, and the formats that suit it, best first.
@@ -27,7 +29,7 @@ function decode(base64) {
 function readable(string) {
   return string.replace(/\\ud[89ab]..\\ud[c-f]..|\\u....|\\./gi, (escape) => {
     const character = JSON.parse(`"${escape}"`);
-    return /[\p{ASCII}\p{C}\p{Z}]/u.test(character) ? escape : character;
+    return ESCAPED.test(character) ? escape : character;
   });
 }
 

@@ -1,0 +1,175 @@
+"""Describes locks, elections and the recipes with a line, each with its holders and its waiters in order.
+
+The viewer needs only the permission `monitor`, so no document contains the value of an election.
+"""
+
+from __future__ import annotations
+
+import heapq
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import takewhile
+from typing import Final, NamedTuple
+from urllib.parse import quote, unquote_to_bytes
+
+from ostraka._protocol.key_ranges import prefix_end
+from ostraka._protocol.recipe_keys import ROOT
+from ostraka.v1.common_pb2 import KeyValue
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import RangeRequest
+from ostraka.v1.lock_pb2 import LockInfo, LockOwner, LocksRequest, LocksResponse
+from ostraka_server.activity.records import printable
+from ostraka_server.api.http.browser.reader import GatewayReader
+from ostraka_server.api.http.browser.text import Document, name_of
+from ostraka_server.calls.errors import RequestFailed, invalid
+from ostraka_server.status.locks import client_name
+
+PAGE_LOCKS: Final = 50
+READ_ITEMS: Final = 250
+"""The number of locks or keys in one read, which the node builds without yielding."""
+SHOWN_MAX: Final = 100
+"""The number of holders and of waiters that are named. The description of a lock has no more."""
+LISTED_HOLDERS: Final = 3
+
+_LINE: Final = re.compile(ROOT + rb"(semaphore|rwlock|barrier)/([^/]+)/line/")
+"""The prefix of a recipe's contenders. Each has a key and a lock with the same name."""
+_LIMIT: Final = re.compile(rb"limit=(\d{1,18})")
+_KINDS: Final = {b"semaphore": "semaphore", b"rwlock": "read-write lock", b"barrier": "barrier"}
+
+
+class Subject(NamedTuple):
+    """The lock or the recipe to which the name of a lock belongs."""
+
+    address: bytes
+    """The name of the lock, or the prefix of the recipe's line."""
+    name: bytes
+    """The name that the application uses."""
+    recipe: str
+    """The kind of the recipe, or "" for a lock."""
+
+
+class _Contenders(NamedTuple):
+    kind: str
+    holders: list[Document]
+    waiters: list[Document]
+    waiting: int
+
+
+def subject_of(lock_name: bytes) -> Subject:
+    """Return what an application has acquired, given the name of the lock that implements it."""
+    line = _LINE.match(lock_name)
+    if line is None:
+        return Subject(lock_name, lock_name, "")
+    return Subject(line[0], unquote_to_bytes(line[2]), _KINDS[line[1]])
+
+
+async def locks_document(reader: GatewayReader, search: bytes, after: bytes) -> Document:
+    """List one page of the locks and recipes that are in use, and whose names contain `search`."""
+    rows: list[Document] = []
+    while True:
+        page = await _locks(reader, b"", after)
+        for info in page.locks:
+            if info.name <= after:  # It belongs to the recipe that was just passed.
+                continue
+            subject = subject_of(info.name)
+            is_listed = info.HasField("holder") and search in subject.name
+            if is_listed and rows and (len(rows) == PAGE_LOCKS or reader.is_late):
+                return {"locks": rows, "next": quote(after)}
+
+            after = info.name
+            if is_listed:
+                contenders = await _line(reader, subject) if subject.recipe else _of_lock(info)
+                rows.append(_summary(subject, contenders) | {"holders": contenders.holders[:LISTED_HOLDERS]})
+                if subject.recipe:
+                    after = subject.address + b"\xff"  # The names of its contenders are ASCII.
+
+        if not page.more or reader.is_late:
+            return {"locks": rows, "next": quote(after) if page.more else None}
+
+
+async def lock_document(reader: GatewayReader, name: bytes) -> Document:
+    """Describe one lock or recipe, with its holders and its waiters."""
+    if not name:
+        raise RequestFailed(invalid("the name of a lock must not be empty"))
+
+    subject = subject_of(name)
+    if subject.recipe:
+        contenders = await _line(reader, subject)
+    else:
+        found = (await reader.read(Command(locks=LocksRequest(name=name)))).locks.locks
+        contenders = _of_lock(found[0] if found else LockInfo())
+    named = {"holders": contenders.holders[:SHOWN_MAX], "waiters": contenders.waiters[:SHOWN_MAX]}
+    return _summary(subject, contenders) | named
+
+
+def _summary(subject: Subject, contenders: _Contenders) -> Document:
+    return {
+        "text": name_of(subject.name)["text"],
+        "id": quote(subject.address),
+        "kind": contenders.kind,
+        "is_recipe": bool(subject.recipe),
+        "holding": len(contenders.holders),
+        "waiting": contenders.waiting,
+        "longest_wait_ms": contenders.waiters[0]["ms"] if contenders.waiters else None,
+    }
+
+
+def _of_lock(info: LockInfo) -> _Contenders:
+    holders = [_contender(info.holder, info.holder.held_ms)] if info.HasField("holder") else []
+    waiters = [_contender(waiter, waiter.waited_ms) for waiter in info.waiters]
+    return _Contenders("election" if info.holder.value else "lock", holders, waiters, info.waiter_count)
+
+
+def _contender(owner: LockOwner, ms: int, role: str = "") -> Document:
+    return {"name": printable(client_name(owner.by).encode()), "ms": ms, "role": role}
+
+
+async def _line(reader: GatewayReader, subject: Subject) -> _Contenders:
+    """Read the line of a recipe. Its times count from the arrival of a contender, because no grant is recorded."""
+    owners: dict[bytes, LockOwner] = {}
+    page = LocksResponse(more=True)
+    while page.more:
+        page = await _locks(reader, subject.address, page.locks[-1].name if page.locks else b"")
+        owners |= {info.name: info.holder for info in page.locks if info.HasField("holder")}
+
+    # Like the SDK, order the contenders of one shard by their revisions, and those of several by their ages.
+    by_shard: defaultdict[bytes | None, list[KeyValue]] = defaultdict(list)
+    for row in sorted(await _rows(reader, subject.address), key=lambda row: row.create_revision):
+        if row.key in owners:  # Otherwise the contender has arrived between the two reads.
+            by_shard[reader.shard_end(row.key)].append(row)
+    line = list(heapq.merge(*by_shard.values(), key=lambda row: -owners[row.key].held_ms))
+
+    roles = [row.key.removeprefix(subject.address).rpartition(b"-")[0].decode("ascii", "replace") for row in line]
+    contenders = [
+        _contender(owners[row.key], owners[row.key].held_ms, role) for row, role in zip(line, roles, strict=True)
+    ]
+    holding = _holding(subject.recipe, line[0].value, roles) if line else 0
+    waiters = contenders[holding:]
+    return _Contenders(subject.recipe, contenders[:holding], waiters, len(waiters))
+
+
+def _holding(recipe: str, terms: bytes, roles: Sequence[str]) -> int:
+    """Return how many contenders at the front of a line are admitted."""
+    if recipe == _KINDS[b"rwlock"]:
+        leading_readers = len(list(takewhile(lambda role: role == "read", roles)))
+        return max(leading_readers, 1)
+    limit = _LIMIT.fullmatch(terms)
+    return int(limit[1]) if limit else 0  # All parties of a barrier wait.
+
+
+async def _locks(reader: GatewayReader, prefix: bytes, after: bytes) -> LocksResponse:
+    request = LocksRequest(name=prefix, prefix=True, after=after, limit=READ_ITEMS)
+    return (await reader.read(Command(locks=request))).locks
+
+
+async def _rows(reader: GatewayReader, prefix: bytes) -> list[KeyValue]:
+    """Return all keys with a prefix, with their values."""
+    rows: list[KeyValue] = []
+    request = RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=READ_ITEMS, without_count=True)
+    while True:
+        page = (await reader.read(Command(range=request))).range
+        rows += page.kvs
+        if not page.more:
+            return rows
+        request.key = rows[-1].key + b"\0"

@@ -1,0 +1,73 @@
+"""Chooses the logical time of a snapshot, the *cut*, and finds each shard's state at it. This module does no I/O.
+
+`DESIGN.md` has the rules and the reasons why they are sufficient.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from itertools import count
+from typing import Final
+
+from ostraka.v1.snapshot_pb2 import CutRequest, CutResponse
+
+ROUNDS_BEFORE_RAISING: Final = 2
+"""The rounds that leave the clocks alone. They suffice unless a busy shard's clock is behind the cut."""
+
+Keys = tuple[bytes, bytes]
+"""The keys [start, end). An end of b"" means unbounded."""
+
+Rounds = Generator[Sequence[CutRequest], Sequence[CutResponse], Sequence[CutResponse] | None]
+"""Yields the requests of a round, and is sent their responses. The requests of one round may run concurrently."""
+
+
+def search(shards: Sequence[Keys], at_unix_ms: int = 0, reached: Sequence[int] = ()) -> Rounds:
+    """Return the state of each shard's keys in one snapshot, or None if a shard has no logical clock yet.
+
+    `reached` has a revision that each shard had reached before this call, or 0 where none is known.
+    """
+    latest = at_unix_ms * 1000 + 999 if at_unix_ms else 0
+    while True:
+        states = list((yield [_request(keys, latest, at_unix_ms) for keys in shards]))
+        if not all(state.now for state in states):
+            return None
+
+        # If no shard has changed since the search began, all responses were true at that instant.
+        if not at_unix_ms and all(reached) and [state.revision for state in states] == list(reached):
+            return states
+
+        # The cut is never ahead of all clocks, so a client cannot raise them by asking for a future time.
+        highest = max(state.now for state in states)
+        cut = min(latest or highest, highest)
+        yield from _settle(shards, states, cut, at_unix_ms)
+        if all(state.revision for state in states):
+            return states
+
+        # A read of the past moves to an earlier time. A read of the present has met a replica that has forgotten the
+        # cut, and begins again with a new one.
+        latest = min((state.earlier for state in states if state.earlier), default=latest)
+
+
+def _settle(
+    shards: Sequence[Keys], states: list[CutResponse], cut: int, at_unix_ms: int
+) -> Generator[Sequence[CutRequest], Sequence[CutResponse], None]:
+    """Update `states` until all of them were true at one instant, or one is unknown."""
+    for finished_rounds in count(1):
+        unsettled = [index for index, state in enumerate(states) if state.final_through < cut]
+        if not unsettled or not all(state.revision for state in states):
+            return
+
+        raises_clock = finished_rounds >= ROUNDS_BEFORE_RAISING
+        newer = yield [_request(shards[index], cut, at_unix_ms, raises_clock=raises_clock) for index in unsettled]
+
+        has_changed = False
+        for index, state in zip(unsettled, newer, strict=True):
+            has_changed |= (state.revision, state.late) != (states[index].revision, states[index].late)
+            states[index] = state
+        if not has_changed:
+            return
+
+
+def _request(keys: Keys, time: int, at_unix_ms: int, *, raises_clock: bool = False) -> CutRequest:
+    start, end = keys
+    return CutRequest(start=start, end=end, time=time, at_unix_ms=at_unix_ms, raises_clock=raises_clock)
