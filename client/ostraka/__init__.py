@@ -19,29 +19,27 @@ marker disables that warning: PYTEST_DONT_REWRITE
 from __future__ import annotations
 
 import importlib
-import sys
 from typing import TYPE_CHECKING
-
-from ostraka import _aliases
-
-# This keeps the module paths of earlier releases importable.
-sys.meta_path.insert(0, _aliases.AliasImporter())
 
 if TYPE_CHECKING:
     import ostraka.aio as aio
     import ostraka.txn as txn
+    from ostraka._aio.access import CreatedToken
+    from ostraka._aio.queue.inspection import JobInfo, QueueStats
+    from ostraka._aio.typed.schema import TypedEvent, TypedItem
     from ostraka._blocking.access import Access
+    from ostraka._blocking.client import Client, Rows
+    from ostraka._blocking.generated.typed import TypedCache, TypedClient, TypedRows, TypedTransaction, TypedWatch
+    from ostraka._blocking.generated.typed_queue import TypedJob, TypedQueue
     from ostraka._blocking.locks import Election, Lease, Lock
     from ostraka._blocking.queue import Job, Queue
     from ostraka._blocking.recipes import Barrier, Permit, ReadWriteLock, Registration, Semaphore
     from ostraka._blocking.transactions import Transaction
-    from ostraka._blocking.typed import TypedCache, TypedClient, TypedRows, TypedTransaction, TypedWatch
-    from ostraka._blocking.typed_queue import TypedJob, TypedQueue
     from ostraka._blocking.watches import Cache, Subscription, Watch
-    from ostraka._browse.levels import ListEntry
-    from ostraka._browse.versions import KeyVersion
-    from ostraka._typed.schema import TypedEvent, TypedItem
-    from ostraka.access import CreatedToken
+    from ostraka._protocol.browse.levels import ListEntry
+    from ostraka._protocol.browse.versions import KeyVersion
+    from ostraka._protocol.position import Position
+    from ostraka._protocol.values import DeleteResult, Event, KeyValue, PutResult, RangeResult, Read, TxnResult
     from ostraka.errors import (
         Aborted,
         AnswerLost,
@@ -85,10 +83,6 @@ if TYPE_CHECKING:
         WaitCancelled,
         WrongShard,
     )
-    from ostraka.position import Position
-    from ostraka.recipes.queue.inspection import JobInfo, QueueStats
-    from ostraka.sync import Client, Rows
-    from ostraka.values import DeleteResult, Event, KeyValue, PutResult, RangeResult, Read, TxnResult
 
     __version__: str
 
@@ -180,7 +174,7 @@ __all__ = [
 
 _DEFINING_MODULES = {
     "Access": "ostraka._blocking.access",
-    "CreatedToken": "ostraka.access",
+    "CreatedToken": "ostraka._aio.access",
     "Election": "ostraka._blocking.locks",
     "Lease": "ostraka._blocking.locks",
     "Lock": "ostraka._blocking.locks",
@@ -194,36 +188,36 @@ _DEFINING_MODULES = {
     "Semaphore": "ostraka._blocking.recipes",
     "Job": "ostraka._blocking.queue",
     "Queue": "ostraka._blocking.queue",
-    "JobInfo": "ostraka.recipes.queue.inspection",
-    "QueueStats": "ostraka.recipes.queue.inspection",
-    "Client": "ostraka.sync",
+    "JobInfo": "ostraka._aio.queue.inspection",
+    "QueueStats": "ostraka._aio.queue.inspection",
+    "Client": "ostraka._blocking.client",
     "Rows": "ostraka._blocking.rows",
     "Transaction": "ostraka._blocking.transactions",
-    "TypedCache": "ostraka._blocking.typed",
-    "TypedClient": "ostraka._blocking.typed",
-    "TypedRows": "ostraka._blocking.typed",
-    "TypedTransaction": "ostraka._blocking.typed",
-    "TypedWatch": "ostraka._blocking.typed",
-    "TypedJob": "ostraka._blocking.typed_queue",
-    "TypedQueue": "ostraka._blocking.typed_queue",
-    "TypedEvent": "ostraka._typed.schema",
-    "TypedItem": "ostraka._typed.schema",
-    "ListEntry": "ostraka._browse.levels",
-    "KeyVersion": "ostraka._browse.versions",
-    "Position": "ostraka.position",
-    "DeleteResult": "ostraka.values",
-    "Event": "ostraka.values",
-    "KeyValue": "ostraka.values",
-    "PutResult": "ostraka.values",
-    "RangeResult": "ostraka.values",
-    "Read": "ostraka.values",
-    "TxnResult": "ostraka.values",
+    "TypedCache": "ostraka._blocking.generated.typed",
+    "TypedClient": "ostraka._blocking.generated.typed",
+    "TypedRows": "ostraka._blocking.generated.typed",
+    "TypedTransaction": "ostraka._blocking.generated.typed",
+    "TypedWatch": "ostraka._blocking.generated.typed",
+    "TypedJob": "ostraka._blocking.generated.typed_queue",
+    "TypedQueue": "ostraka._blocking.generated.typed_queue",
+    "TypedEvent": "ostraka._aio.typed.schema",
+    "TypedItem": "ostraka._aio.typed.schema",
+    "ListEntry": "ostraka._protocol.browse.levels",
+    "KeyVersion": "ostraka._protocol.browse.versions",
+    "Position": "ostraka._protocol.position",
+    "DeleteResult": "ostraka._protocol.values",
+    "Event": "ostraka._protocol.values",
+    "KeyValue": "ostraka._protocol.values",
+    "PutResult": "ostraka._protocol.values",
+    "RangeResult": "ostraka._protocol.values",
+    "Read": "ostraka._protocol.values",
+    "TxnResult": "ostraka._protocol.values",
 }
 """The module that defines each exported name, except for the exceptions."""
 
 
 def __getattr__(name: str) -> object:
-    if name in ("aio", "txn") or f"ostraka.{name}" in _aliases.MOVED:
+    if name in ("aio", "txn"):
         return importlib.import_module(f"ostraka.{name}")
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka.cli import main
+from ostraka._cli import main
 
 if __name__ == "__main__":
     main()

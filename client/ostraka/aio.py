@@ -15,52 +15,52 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
-from ostraka._calls.reservations import Reservation
-from ostraka._calls.scan import Scan
-from ostraka._calls.tracing import span_of
-from ostraka._client.admin import AdminMethods
-from ostraka._client.browsing import BrowsingMethods
-from ostraka._client.core import Core, Options, ReadRouting
-from ostraka._client.events import EventMethods
-from ostraka._client.keys import KeyMethods
-from ostraka._client.leases import LeaseMethods
-from ostraka._client.quotas import QuotaMethods
-from ostraka._client.transactional import decorate
-from ostraka._client.watches import WatchMethods
-from ostraka._codec import Duration, Fence, seconds_of
-from ostraka._leases.lease import Lease
-from ostraka._routing.ambient import follows_redirection
-from ostraka._routing.endpoints import (
+from ostraka._aio.access import Access
+from ostraka._aio.cache.cache import Cache
+from ostraka._aio.locks.election import Election
+from ostraka._aio.locks.lock import Lock
+from ostraka._aio.methods.admin import AdminMethods
+from ostraka._aio.methods.browsing import BrowsingMethods
+from ostraka._aio.methods.events import EventMethods
+from ostraka._aio.methods.keys import KeyMethods
+from ostraka._aio.methods.leases import LeaseMethods
+from ostraka._aio.methods.own_calls import OwnCalls
+from ostraka._aio.methods.quotas import QuotaMethods
+from ostraka._aio.methods.recipes import RecipeFactories
+from ostraka._aio.methods.watches import WatchMethods
+from ostraka._aio.queue import Job, Queue
+from ostraka._aio.recipes.barrier import Barrier
+from ostraka._aio.recipes.permit import Permit
+from ostraka._aio.recipes.registration import Registration
+from ostraka._aio.recipes.rwlock import ReadWriteLock
+from ostraka._aio.recipes.semaphore import Semaphore
+from ostraka._aio.transactional import Decorator, Transactional, TransactionalMethod, decorator_or_wrapper
+from ostraka._aio.transactions.transaction import Attempts, Transaction
+from ostraka._aio.typed.client import TypedCache, TypedClient, TypedFactory, TypedScan, TypedTransaction, TypedWatch
+from ostraka._aio.typed.queue import TypedJob, TypedQueue
+from ostraka._aio.watches.watch import Subscription, Watch
+from ostraka._core.calls.reservations import Reservation
+from ostraka._core.calls.scan import Scan
+from ostraka._core.calls.tracing import span_of
+from ostraka._core.leases.lease import Lease
+from ostraka._core.routing import registry
+from ostraka._core.routing.endpoints import (
     DEFAULT_HOST,
     DEFAULT_PORT,
     DEFAULT_TIMEOUT_S,
     ClientFactories,
     File,
-    announce_if_ambient,
     endpoints_of,
     tls_of,
 )
-from ostraka._routing.policies import Balancer, with_weights
-from ostraka._shared.tokens import Secret
-from ostraka._typed.client import TypedCache, TypedClient, TypedFactory, TypedScan, TypedTransaction, TypedWatch
-from ostraka._typed.queue import TypedJob, TypedQueue
-from ostraka.access import Access
-from ostraka.cache import Cache
-from ostraka.clock import BootClock, Clock
-from ostraka.election import Election
-from ostraka.locks import Lock
-from ostraka.recipes.barrier import Barrier
-from ostraka.recipes.factories import RecipeFactories
-from ostraka.recipes.permit import Permit
-from ostraka.recipes.queue import Job, Queue
-from ostraka.recipes.registration import Registration
-from ostraka.recipes.rwlock import ReadWriteLock
-from ostraka.recipes.semaphore import Semaphore
-from ostraka.transactions import Attempts, Transaction
-from ostraka.transport import Transport
-from ostraka.transport.credentials import with_token
-from ostraka.transport.grpc import GrpcTransport
-from ostraka.watches import Subscription, Watch
+from ostraka._core.routing.policies import Balancer, with_weights
+from ostraka._core.state.core import Core, Options, ReadRouting
+from ostraka._protocol.codec import Duration, FenceOption, Fences, seconds_of
+from ostraka._protocol.tokens import Secret
+from ostraka._transport import Transport
+from ostraka._transport.credentials import with_token
+from ostraka._transport.grpc import GrpcTransport
+from ostraka._util.clock import BootClock, Clock
 
 __all__ = [
     "DEFAULT_HOST",
@@ -132,11 +132,12 @@ class Client(
         host: str | None = None,
         port: int | None = None,
         timeout: Duration = DEFAULT_TIMEOUT_S,
-        balancer: Balancer = "round_robin",
+        balancer: Balancer = "weighted",
         weights: Mapping[str, float] | None = None,
         zone: str = "",
         stay_in_zone: bool = False,
         hedge: bool = False,
+        follow_new_cluster: bool = False,
         ca: File | None = None,
         cert: File | None = None,
         key: File | None = None,
@@ -154,13 +155,16 @@ class Client(
             host, port: A single endpoint, as an alternative to `endpoints`.
             timeout: The default time limit of a call, in seconds.
             balancer: How reads are distributed over the nodes; writes always go to the leader. The choices are
-                "round_robin", "random", "weighted" and "least_loaded"; the last two adapt to each node's latency and
+                "weighted", "least_loaded", "round_robin" and "random"; the first two adapt to each node's latency and
                 load. You can also pass weights, such as {"db1:7401": 3, "db2:7401": 1}, or your own policy (see
                 `ostraka.balancing`).
             weights: A weight for each endpoint, for use with any balancer. The default weight is 1.
             zone: The client's location. "least_loaded" prefers nodes in this zone if they are about equally fast.
             stay_in_zone: If true, send reads only to nodes in `zone`, as long as one of them responds.
             hedge: If true, also send a read to a second node when it exceeds the p95 latency of recent reads.
+            follow_new_cluster: If true, use any cluster that replaces the client's own at the endpoints, even an empty
+                one. By default, the client follows only a finished restore of its own cluster, and its calls fail
+                until that cluster returns or is restored.
             ca: Enables TLS, and names the PEM file of the CA that signed the nodes' certificates. Without it, an
                 "ostrakas://" endpoint uses the system's CA store.
             cert: The PEM file of the client's certificate, for nodes that require one.
@@ -187,14 +191,14 @@ class Client(
             transport,
             seconds_of(timeout),
             has_certificate=bool(cert),
+            follows_new_cluster=follow_new_cluster,
             reads=reads,
             clock=BootClock() if _clock is None else _clock,
             rng=_random,
-            is_redirected=follows_redirection(seeds),
         )
         super().__init__(Core(options))
-        has_default_endpoint = endpoints is None and host is None and port is None
-        announce_if_ambient(self, seeds, is_default=has_default_endpoint)
+        if _transport is None:  # Only a client of the network can be redirected.
+            registry.record(self)
 
     def __repr__(self) -> str:
         return f"<ostraka.aio.Client of {self._core.name}>"
@@ -221,9 +225,7 @@ class Client(
         """
         await self._cores.close()
 
-    def transaction(
-        self, *, fence: Fence | Iterable[Fence] | None = None, timeout: Duration | None = None
-    ) -> Transaction:
+    def transaction(self, *, fence: FenceOption = None, timeout: Duration | None = None) -> Transaction:
         """Create a transaction that reads, then writes, and commits at the end of a `with` block.
 
         The block is not retried after a conflict; it raises `Aborted`. Use `transact` for automatic retries.
@@ -246,13 +248,14 @@ class Client(
         self,
         function: Callable[[Transaction], Awaitable[Done]],
         *,
-        fence: Fence | Iterable[Fence] | None = None,
+        fence: FenceOption = None,
         timeout: Duration | None = None,
     ) -> Done:
         """Run `function(tx)` in a transaction, and retry it until it commits without a conflict.
 
         The function can run several times, so it should have no side effects other than calls on `tx`. After a
-        conflict, it waits in a queue for its keys, so it rarely runs more than twice.
+        conflict, it waits in a queue for its keys, so it rarely runs more than twice. Until the commit, this client's
+        own writes and current reads raise `RuntimeError` in the function, except within `tx.outside()`.
 
         Args:
             function: Takes a `Transaction`. It cannot be a generator, and it cannot start another transaction.
@@ -271,31 +274,43 @@ class Client(
             return await self._attempts(fence, timeout).run(function)
 
     @overload
-    def transactional(
+    def transactional(  # type: ignore[overload-overlap]  # A function's second parameter is no transaction.
         self, function: Callable[Concatenate[Transaction, Parameters], Awaitable[Done]]
-    ) -> Callable[Parameters, Coroutine[Any, Any, Done]]: ...
+    ) -> Transactional[Transaction, Parameters, Coroutine[Any, Any, Done]]: ...
 
     @overload
     def transactional(
         self, function: Callable[Concatenate[Owner, Transaction, Parameters], Awaitable[Done]]
-    ) -> Callable[Concatenate[Owner, Parameters], Coroutine[Any, Any, Done]]: ...
+    ) -> TransactionalMethod[Owner, Transaction, Parameters, Coroutine[Any, Any, Done]]: ...
+
+    @overload
+    def transactional(
+        self, *, fence: FenceOption = None, timeout: Duration | None = None
+    ) -> Decorator[Transaction]: ...
 
     def transactional(
-        self, function: Callable[Concatenate[Transaction, Parameters], Awaitable[Done]] | Callable[..., Awaitable[Done]]
-    ) -> Callable[Parameters, Coroutine[Any, Any, Done]]:
+        self, function: Callable[..., Any] | None = None, *, fence: FenceOption = None, timeout: Duration | None = None
+    ) -> Any:
         """Decorate a function or method so that each call runs it with `transact`.
 
         The transaction is passed as the first argument, or after `self` or `cls`. A caller that is already in a
         transaction passes it explicitly, and the function then runs as a part of that transaction.
 
+        Args:
+            function: The function. Omit it to pass options, as in `@client.transactional(timeout=30)`.
+            fence, timeout: These apply to each call that starts a transaction, as in `transact`.
+
         Raises:
             TypeError: The function is a generator.
         """
-        return decorate(function, Transaction, self.transact)
+        return decorator_or_wrapper(function, Transaction, self.transact, fence, timeout)
+
+    def _own_calls(self, fence: Fences = None) -> OwnCalls:
+        return OwnCalls(self, fence)
 
     def _reservation(self, timeout: float | None) -> Reservation:
         return Reservation(self._core.reserver, timeout)
 
-    def _attempts(self, fence: Fence | Iterable[Fence] | None, timeout: Duration | None) -> Attempts:
+    def _attempts(self, fence: FenceOption, timeout: Duration | None) -> Attempts:
         core = self._core
         return Attempts(self, core.retry_queue, core.clock, fence, core.seconds(timeout))

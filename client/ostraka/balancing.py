@@ -2,7 +2,7 @@
 
 Writes always go to the leader, but any replica can serve a read. The client's balancer chooses the replica:
 
-    client = ostraka.Client("db1:7401", balancer="weighted")
+    client = ostraka.Client("db1:7401", balancer="least_loaded")
     for node in client.balancer.snapshot():
         print(node.address, node.picks, node.latency)
 

@@ -11,9 +11,9 @@
 from __future__ import annotations
 
 import enum
+import re
 from typing import ClassVar, Final, Self, TypeVar
 
-from ostraka._shared.outcomes import without_outcome
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error
 
@@ -285,7 +285,7 @@ class Aborted(Retryable):
 
     @property
     def key(self) -> bytes | None:
-        """A key on which the transaction conflicted, or None if none is known. Available since 0.5."""
+        """A key on which the transaction conflicted, or None if none is known."""
         return self.detail.key or None
 
 
@@ -441,19 +441,6 @@ class NotUpgraded(Permanent):
     refusal = True
 
 
-class Fenced(Permanent):
-    """A write was rejected because the lock in its `fence` argument is no longer held with that fencing token."""
-
-    what = "fenced"
-    remedy = "The lock was lost. Stop the work that it protected, and acquire it again."
-    refusal = True
-
-    @property
-    def token(self) -> int:
-        """The current holder's fencing token, or 0 if the lock is free."""
-        return self.detail.token
-
-
 class NoSuchLease(Permanent):
     """The lease was never granted, has ended, or belongs to another user."""
 
@@ -471,7 +458,7 @@ class NotACounter(Permanent):
 
 
 class OutOfBounds(Permanent):
-    """An increment would have ended below its `min` or above its `max`. Available since 0.7."""
+    """An increment would have ended below its `min` or above its `max`."""
 
     what = "out of bounds"
     remedy = "Nothing was changed. Use a smaller amount, or try again when the counter has changed."
@@ -513,10 +500,23 @@ class LockError(Permanent, ValueError):
 
 
 class LockNotOwnedError(LockError):
-    """The lock was lost, and another client may now hold it."""
+    """The lock was lost, and another client may now hold it. This class catches a loss however it is noticed."""
 
     what = "lock not owned"
     remedy = "Stop the work that the lock protected. Writes that use it as a fence are rejected."
+
+
+class Fenced(LockNotOwnedError):
+    """A write was rejected because a lock that fences it is no longer held with that fencing token."""
+
+    what = "fenced"
+    remedy = "The lock was lost. Stop the work that it protected, and acquire it again."
+    refusal = True
+
+    @property
+    def token(self) -> int:
+        """The current holder's fencing token, or 0 if the lock is free or the client has noticed the loss itself."""
+        return self.detail.token
 
 
 class WaitCancelled(LockError):
@@ -539,13 +539,6 @@ class Unsupported(Permanent):
     what = "unsupported"
     remedy = "Check that the endpoint is the client address of an Ostraka node of this version or newer."
     refusal = True
-
-
-@_shown_as_base
-class _RpcNotUpgraded(NotUpgraded, Unsupported):
-    """The node runs an older release that does not implement this RPC. Programs may catch either base class."""
-
-    remedy = "Upgrade every node; `ostraka upgrade` shows which ones are behind."
 
 
 class ServerFault(Permanent):
@@ -601,10 +594,6 @@ TABLE: Final[tuple[tuple[pb.Reason.ValueType | None, Status | None, type[Ostraka
 _BY_REASON: Final = {reason: kind for reason, _, kind in TABLE if reason is not None}
 _BY_STATUS: Final[dict[int, type[OstrakaError]]] = {status: kind for _, status, kind in TABLE if status is not None}
 
-_UNKNOWN_TO_OLDER_NODES: Final = " known here"
-"""The end of the INVALID error message with which nodes up to feature level 9 reject a kind of request that they do not
-know. Later releases use the error reason NOT_UPGRADED."""
-
 
 def from_wire(error: Error, *, write: bool, origin: str) -> OstrakaError:
     """Convert an error from the node at the address `origin` to an exception.
@@ -615,9 +604,6 @@ def from_wire(error: Error, *, write: bool, origin: str) -> OstrakaError:
     detail = error.detail
     kind = _BY_REASON.get(detail.reason) or _BY_STATUS.get(error.code, ServerFault)
     why = f"{without_outcome(error.message) or 'no reason given'} ({origin})"
-    if kind is InvalidRequest and error.message.endswith(_UNKNOWN_TO_OLDER_NODES):
-        kind = NotUpgraded
-        why = f"a node runs an older release, 0.1 or 0.2, that does not have this feature: {why}"
 
     is_outcome_known = detail.surely_not_done or kind.refusal or kind is AnswerLost
     if write and not is_outcome_known:
@@ -636,3 +622,21 @@ def to_wire(
     """Build an error in the format that servers send, for a failure that is detected locally."""
     detail = pb.ErrorDetail(reason=reason, surely_not_done=surely_not_done, retry_after_ms=retry_after_ms)
     return Error(code=status, message=message, detail=detail)
+
+
+_DOUBT: Final = r"(?:whether (?:it|the) [a-z ]+|(?:its|whose) outcome) is unknown"
+_NO_EFFECT: Final = r"(?:the request|that attempt) had no effect|nothing was changed"
+_CLAIM: Final = re.compile(rf"(?:;|,|, and) (?:{_DOUBT}|{_NO_EFFECT})")
+"""The clauses with which the nodes of any release state the outcome of an attempt."""
+
+
+def without_outcome(message: str) -> str:
+    """Return a node's message without its claims about the outcome."""
+    return _CLAIM.sub("", message)
+
+
+def set_outcome(error: Error, *, surely_not_done: bool) -> None:
+    """Make the error of one step report the outcome of the whole call, and remove a claim that contradicts it."""
+    if error.detail.surely_not_done != surely_not_done:
+        error.message = without_outcome(error.message)
+    error.detail.surely_not_done = surely_not_done

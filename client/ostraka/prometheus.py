@@ -4,7 +4,7 @@ Install the optional dependency with `pip install ostraka[prometheus]`, and then
 
     from ostraka.prometheus import register
 
-    client = ostraka.Client("db1:7401", balancer="weighted")
+    client = ostraka.Client("db1:7401")
     register(client)
 
 A client measures its calls only while it is registered. The balancer's values are read at scrape time.
@@ -26,9 +26,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from ostraka._blocking.wrapping import unwrapped
-from ostraka._calls.meter import LeaseKind
-from ostraka._client.base import BaseClient, core_of
-from ostraka._tallies import Family, Series, Tallies, tallies_in
+from ostraka._core.calls.meter import LeaseKind
+from ostraka._core.state.base import BaseClient, core_of
+from ostraka._core.tallies import Family, Series, Tallies, tallies_in
 from ostraka.balancing import Balancing, EndpointState
 
 __all__ = ["register"]

@@ -20,9 +20,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 from numbers import Number
-from typing import Any, Final, Generic, NoReturn, SupportsBytes, TypeVar, overload
+from typing import Any, Final, Generic, NoReturn, SupportsBytes, TypeVar
 
-from ostraka._codec import (
+from ostraka._protocol.codec import (
     Bytes,
     Duration,
     Fence,
@@ -45,13 +45,14 @@ from ostraka._codec import (
     put_order_and_filters,
     put_result,
 )
-from ostraka._shared.deprecation import deprecated, warns_of_positional_end
+from ostraka._protocol.position import Position
+from ostraka._protocol.selections import keys_to_delete, keys_to_read
+from ostraka._protocol.values import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
+from ostraka._util.call_forms import rejects_lone_bound, rejects_second_key
+from ostraka._util.parsing.numbers import UINT64_LIMIT
 from ostraka.errors import TooLarge
-from ostraka.parsing.numbers import UINT64_LIMIT
-from ostraka.position import Position
 from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.values import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 
 __all__ = [
     "Compare",
@@ -241,6 +242,7 @@ def held(lock: Fence) -> Compare:
     """Return a compare that is true while a lock is held with the same fencing token.
 
     Pass a lock that you hold, as in `held(lock)`, or its name and token, as in `held(("orders/17", token))`.
+    The `with` block of that lock then adds no fence to the transaction, so a loss selects the `otherwise` branch.
     """
     name, token = name_and_token(lock)
     return Compare(kv_pb2.Compare(operator=_EQUAL, key=name, held=token))
@@ -282,9 +284,9 @@ class Put(Operation[PutResult]):
     lease: Leased | int | None = None
     """The lease to attach the key to, or its id. The key is deleted when that lease ends."""
     ttl: Duration | None = None
-    """Delete the key after this many seconds. Available since 0.3."""
+    """Delete the key after this many seconds."""
     keep_ttl: bool = False
-    """Keep the key's expiry or lease, if it has one. Available since 0.3."""
+    """Keep the key's expiry or lease, if it has one."""
 
     writes = True
 
@@ -334,7 +336,7 @@ class Put(Operation[PutResult]):
 
 @dataclass(frozen=True, eq=False)
 class Increment(Operation[int]):
-    """Adds `by` to a counter, as `Client.increment` does. The result is the new value. Available since 0.3.
+    """Adds `by` to a counter, as `Client.increment` does. The result is the new value.
 
     If the key's value is not an integer, or the sum overflows, the whole transaction raises `NotACounter`. If the sum
     would cross `min` or `max`, it raises `OutOfBounds`. In both cases, neither branch has any effect.
@@ -346,9 +348,9 @@ class Increment(Operation[int]):
     ttl: Duration | None = None
     """Delete the key after this many seconds, unless it already has an expiry or a lease."""
     min: int | None = None
-    """Reject a decrease that would end below this. Available since 0.7."""
+    """Reject a decrease that would end below this."""
     max: int | None = None
-    """Reject an increase that would end above this. Available since 0.7."""
+    """Reject an increase that would end above this."""
 
     writes = True
 
@@ -369,7 +371,7 @@ class Increment(Operation[int]):
 class Expire(Operation[bool]):
     """Replaces a key's expiry, as `Client.expire` does. The result says whether the key exists.
 
-    A `ttl` of None makes the key permanent. Available since 0.3.
+    A `ttl` of None makes the key permanent.
     """
 
     key: Bytes
@@ -412,6 +414,7 @@ class Get(Operation[KeyValue | None]):
         return self.key if self.revision is None else None
 
 
+@rejects_lone_bound
 @dataclass(frozen=True, eq=False)
 class Range(Operation[RangeResult]):
     """Reads the keys in [start, end) or with a prefix. The result is a `RangeResult`.
@@ -425,6 +428,7 @@ class Range(Operation[RangeResult]):
     end: bytes | str | None = None
     _: KW_ONLY
     prefix: bytes | str | None = None
+    after: bytes | str | None = None
     limit: int | None = None
     keys_only: bool = False
     sort_by: SortBy = "key"
@@ -439,7 +443,9 @@ class Range(Operation[RangeResult]):
         if self.limit is not None and self.limit < 1:
             raise ValueError(f"limit must be at least 1 in a transaction; got {self.limit}")
         request = operation.range
-        request.key, request.range_end = key_range(self.start, self.end, self.prefix)
+        request.key, request.range_end = keys_to_read(
+            self.start, self.end, self.prefix, self.after, descending=self.descending, sort_by=self.sort_by
+        )
         request.limit = self.limit or 0
         request.keys_only = self.keys_only
         request.without_count = self.without_count
@@ -451,6 +457,7 @@ class Range(Operation[RangeResult]):
         return RangeResult(tuple(key_values(found.kvs)), found.more, found.count)
 
 
+@rejects_lone_bound
 @dataclass(frozen=True, eq=False)
 class Count(Operation[int]):
     """Counts the keys in [start, end) or with a prefix, including the transaction's earlier writes."""
@@ -480,58 +487,32 @@ def _put_revision(revision: int | Position | None, request: kv_pb2.RangeRequest)
         revision = revision.revision_of_range(*position_range(request))
         if revision is None:
             raise ValueError(
-                "the range spans several shards at this position: read it with client.range() outside the "
+                "the range spans several shards or revisions at this position: read it with client.range() outside the "
                 "transaction, which is safe because history does not change"
             )
     ReadOptions(revision).put_into(request)
 
 
-@dataclass(frozen=True, eq=False, init=False)
+@rejects_second_key
+@dataclass(frozen=True, eq=False)
 class Delete(Operation[DeleteResult]):
-    """Deletes one key, the keys in [key, end), or all keys with `prefix`.
+    """Deletes one key, the keys in [key, end), or all keys with `prefix`, as `Client.delete` does.
 
-    The result is a `DeleteResult`, which includes the deleted keys if `prev` is true. Pass `end` by name; a positional
-    end emits a `FutureWarning`.
+    The result is a `DeleteResult`, which includes the deleted keys if `prev` is true.
     """
 
     key: bytes | str | None = None
-    end: bytes | str | None = None
     _: KW_ONLY
+    end: bytes | str | None = None
     prefix: bytes | str | None = None
+    everything: bool = False
     prev: bool = False
 
     writes = True
 
-    @overload
-    def __init__(
-        self,
-        key: bytes | str | None = None,
-        *,
-        end: bytes | str | None = None,
-        prefix: bytes | str | None = None,
-        prev: bool = False,
-    ) -> None: ...
-
-    @overload
-    @deprecated("Delete(a, b) deletes the range from a up to b: write end=b, or use one Delete for each key")
-    def __init__(
-        self, key: bytes | str | None, end: bytes | str | None, *, prefix: bytes | str | None = None, prev: bool = False
-    ) -> None: ...
-
-    @warns_of_positional_end
-    def __init__(
-        self,
-        key: bytes | str | None = None,
-        end: bytes | str | None = None,
-        *,
-        prefix: bytes | str | None = None,
-        prev: bool = False,
-    ) -> None:
-        vars(self).update(key=key, end=end, prefix=prefix, prev=prev)
-
     def put_into(self, operation: kv_pb2.Operation) -> None:
         request = operation.delete
-        request.key, request.range_end = key_or_range(self.key, self.end, self.prefix)
+        request.key, request.range_end = keys_to_delete(self.key, self.end, self.prefix, self.everything)
         request.prev_kv = self.prev
 
     def result(self, response: kv_pb2.OperationResponse) -> DeleteResult:
@@ -543,7 +524,7 @@ class Delete(Operation[DeleteResult]):
 
 @dataclass(frozen=True, eq=False, init=False)
 class Enqueue(Operation[int]):
-    """Adds a job to a queue, with the options of `Queue.put`. The result is the job's id. Available since 0.4.
+    """Adds a job to a queue, with the options of `Queue.put`. The result is the job's id.
 
     If a nested `Txn` may add a job with a `key`, a later operation of an enclosing branch cannot repeat that key.
 
@@ -649,6 +630,13 @@ class Txn(Operation[TxnResult]):
                 yield from operation._clusters()
             elif isinstance(revision := getattr(operation, "revision", None), Position):
                 yield revision.cluster
+
+    def _compared_locks(self) -> Iterator[bytes]:
+        """Yield the name of each lock that the transaction compares with `held`, at any depth."""
+        yield from (compare.wire.key for compare in self.compares if compare.wire.HasField("held"))
+        for operation in (*self.then, *self.otherwise):
+            if type(operation) is Txn:
+                yield from operation._compared_locks()
 
     def single_keys(self) -> list[bytes] | None:
         """Return the transaction's keys and lock names, or None if it may be unsuitable for a batch.

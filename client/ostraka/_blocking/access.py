@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from ostraka._blocking.generated.access import AccessMethods
+from ostraka._util.public import public
 
 __all__ = ["Access"]
 
 
+@public("ostraka")
 class Access(AccessMethods):
     """The users, roles, tokens and access mode of a cluster.
 

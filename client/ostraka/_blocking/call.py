@@ -7,8 +7,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
 from ostraka._blocking.waiting import current_caller, new_lock, new_signal
-from ostraka._calls.direct import DirectCall
-from ostraka._leases.owners import calling_thread
+from ostraka._core.calls.direct import DirectCall
+from ostraka._core.leases.owners import calling_thread
 
 Result = TypeVar("Result")
 

@@ -7,10 +7,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from ostraka._aio.typed import decoding
+from ostraka._aio.typed.codec import Codec
 from ostraka._blocking.waiting import spawn
-from ostraka._shared import main_hub
-from ostraka._typed import decoding
-from ostraka._typed.codec import Codec
+from ostraka._util import main_hub, thread_signals
 
 
 class Decoder(decoding.Decoder):
@@ -30,6 +30,10 @@ class Decoder(decoding.Decoder):
     def _on_arrival(self, version: decoding.Version) -> None:
         self._arrived.append(version)
         self._start_thread()
+
+    def _decode(self, version: decoding.Version, replaced: decoding.Version | None) -> None:
+        # The thread that writes the fallback file can be the first to run the validators.
+        thread_signals.call_unblocked(super()._decode, version, replaced)
 
     def _report(self, message: str) -> None:
         # The thread that writes the fallback file can decode a version, but must not take a lock of gevent.

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from ostraka.clock import BootClock
-from ostraka.transport import process
+from ostraka._util import process
+from ostraka._util.clock import BootClock
 
 WAIT_S: Final = 1.0
 """The time for which a fork waits for the loops. A callback may itself be waiting for the forking thread."""

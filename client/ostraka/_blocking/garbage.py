@@ -10,8 +10,8 @@ import gc
 import os
 from typing import Final
 
-from ostraka.clock import BootClock, block_thread, thread_cpu_seconds
-from ostraka.transport import process
+from ostraka._util import process
+from ostraka._util.clock import BootClock, block_thread, thread_cpu_seconds
 
 QUIET_S: Final = 0.25
 """The time without a call from a finalizer after which the collection runs."""

@@ -19,15 +19,17 @@ from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
-from ostraka import election, locks
+from ostraka._aio.locks import election, fencing
+from ostraka._aio.locks import lock as locks
 from ostraka._blocking.generated.locks import BaseLockMethods, ElectionMethods, LeaseMethods, LockMethods
 from ostraka._blocking.loop_thread import called_here, is_exiting
 from ostraka._blocking.waiting import spawn
 from ostraka._blocking.wrapping import Once, Wrapper
-from ostraka._codec import Bytes, Duration
-from ostraka._leases import lease
-from ostraka._leases.call_site import CallSite
-from ostraka._leases.lease import await_callback, releasing
+from ostraka._core.leases import lease
+from ostraka._core.leases.call_site import CallSite
+from ostraka._core.leases.lease import await_callback, releasing
+from ostraka._protocol.codec import Bytes, Duration
+from ostraka._util.public import public
 
 __all__ = ["Election", "Lease", "Lock"]
 
@@ -122,6 +124,7 @@ def _forwarded(name: str) -> Any:
     )
 
 
+@public("ostraka")
 class Lease(LeaseMethods, _Resource[lease.Lease]):
     """A lease, whose keys are deleted when it ends. Get one from `Client.lease`.
 
@@ -155,21 +158,6 @@ class Lease(LeaseMethods, _Resource[lease.Lease]):
         except BaseException:
             self._portal.start(self._inner._undo(site))
             raise
-
-    @property
-    def id(self) -> int:
-        """The lease's id. Another process can pass it as `lease=` or to `Client.lease`."""
-        return self._inner.id
-
-    @property
-    def ttl(self) -> float:
-        """The number of seconds for which the lease lives after a renewal."""
-        return self._inner.ttl
-
-    @property
-    def lost(self) -> bool:
-        """Whether the lease has expired or was revoked by someone else, as far as the client knows."""
-        return self._inner.lost
 
     def __enter__(self) -> Self:
         site = CallSite(is_block=True, is_open=self._block_is_open())
@@ -205,7 +193,7 @@ class _Locking(_Resource[Inner]):
     def __enter__(self) -> Self:
         site = CallSite(is_block=True, is_open=self._block_is_open())
         try:
-            self._portal.run(self._lock._enter(site))
+            self._lock._fence_block(self._portal.run(self._lock._enter(site)))
             return self
         except BaseException:
             self._portal.start(self._lock._undo(site))
@@ -217,6 +205,7 @@ class _Locking(_Resource[Inner]):
     ) -> None:
         release = None
         try:
+            fencing.leave(self._lock)
             release = Once(self._lock._leave, CallSite())
             with releasing(raises=self._lock.raise_on_release_error and error is None):
                 self._portal.complete(release.run())
@@ -296,33 +285,8 @@ class BaseLock(BaseLockMethods[AnyLock], _Locking[AnyLock]):
             self._portal.start(self._inner._undo(site))
             raise
 
-    @property
-    def name(self) -> str:
-        """The name of the lock."""
-        return self._inner.name
 
-    @property
-    def token(self) -> int:
-        """The fencing token of the caller's acquisition, which is higher than that of every earlier holder of the lock.
-
-        Raises:
-            LockError: The caller has not acquired the lock.
-        """
-        with called_here():
-            return self._inner.token
-
-    @property
-    def fence(self) -> tuple[bytes, int]:
-        """The lock's name and fencing token, which can be passed as `fence=` to a write, even in another process.
-
-        Raises:
-            LockError: The caller has not acquired the lock.
-            LockNotOwnedError: The lock was lost.
-        """
-        with called_here():
-            return self._inner.fence
-
-
+@public("ostraka")
 class Lock(LockMethods, BaseLock[locks.Lock]):
     """A named lock that has at most one holder in the whole cluster. Get one from `Client.lock`.
 
@@ -332,8 +296,9 @@ class Lock(LockMethods, BaseLock[locks.Lock]):
 
     Example:
         with client.lock("orders/17", blocking_timeout=5) as lock:
-            client.put("orders/17/state", "paid", fence=lock)
+            client.put("orders/17/state", "paid")
 
+    The block fences the client's writes, so they raise `Fenced` and are not applied once the lock is lost.
     Entering the block raises `LockError` if the lock is not acquired in time. Leaving it raises the same exceptions as
     `release`, unless the block itself raised an exception or `raise_on_release_error` is false.
 
@@ -342,6 +307,7 @@ class Lock(LockMethods, BaseLock[locks.Lock]):
     """
 
 
+@public("ostraka")
 class Election(ElectionMethods, _Locking[election.Election]):
     """Elects one leader at a time among the clients that campaign under a name. Get one from `Client.election`.
 
@@ -350,22 +316,12 @@ class Election(ElectionMethods, _Locking[election.Election]):
 
     Example:
         with client.election("scheduler", value="host-1") as election:
-            client.put("scheduler/last-run", "12:00", fence=election)
+            client.put("scheduler/last-run", "12:00")
 
     Entering the `with` block campaigns, and raises `LockError` if `blocking_timeout` passes first. Leaving it resigns.
+    The block fences the client's writes, as that of a lock does.
     If the block raises an exception, a failure to resign is logged instead of raised.
     """
-
-    @property
-    def fence(self) -> tuple[bytes, int]:
-        """The election's name and the leader's fencing token, which can be passed as `fence=`, even in another process.
-
-        Raises:
-            LockError: This object has not been elected.
-            LockNotOwnedError: The leadership was lost.
-        """
-        with called_here():
-            return self._inner.fence
 
     @property
     def lock(self) -> Lock:

@@ -2,7 +2,7 @@
 
 A handler holds a lock while it runs. If its thread made a blocking call meanwhile, from the handler itself or from a
 signal handler, and the loop then logged a message, each would wait for the other. The loop therefore passes its records
-to another thread, or to a greenlet of the main thread if the application uses gevent (`_shared/main_hub.py`).
+to another thread, or to a greenlet of the main thread if the application uses gevent (`_util/main_hub.py`).
 
 The `logging` module also has one global lock, which the interrupted code may hold. The loop never takes it: the loggers
 are looked up in advance, and their levels are checked without the cache that this lock protects.
@@ -23,8 +23,7 @@ from functools import partial
 from typing import Any, Final
 
 from ostraka._blocking.waiting import new_lock
-from ostraka._shared import main_hub
-from ostraka.transport import process
+from ostraka._util import main_hub, process, thread_signals
 
 LOGGERS: Final = "ostraka", "asyncio", "hpack.hpack", "hpack.table"
 """The loggers that the code on the background event loop uses."""
@@ -77,7 +76,7 @@ def relayed() -> Iterator[None]:
 
     def handle_all() -> None:
         for handle in iter(records.get, None):
-            handle()
+            thread_signals.call_unblocked(handle)
         running.release()
 
     try:

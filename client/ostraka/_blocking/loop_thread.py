@@ -11,8 +11,8 @@ A *short* call is one that can start on its caller's thread, over a connection t
 2. Every call ends within the asyncio client's deadline. Only a finalizer on the loop thread waits less.
 3. If a thread stops waiting, for example on KeyboardInterrupt, its call is cancelled and withdrawn from the node.
 4. Calls raise ClientClosed after `close`.
-5. A short call starts on its own thread if no other short call is in flight (`_calls/direct.py`). An interrupted call
-   counts as in flight until the loop has cancelled it, so that a later write cannot overtake it.
+5. A short call starts on its own thread if no other short call is in flight (`_core/calls/direct.py`). An interrupted
+   call counts as in flight until the loop has cancelled it, so that a later write cannot overtake it.
 6. A fork pauses the loop between two callbacks (`fork_pause.py`). The child starts its own loop with its first call.
 7. Under gevent, the callers are greenlets (`waiting.py`), and all calls run on the loop. A greenlet could not return a
    borrowed connection while another one computes.
@@ -47,14 +47,13 @@ from ostraka._blocking import garbage, logs
 from ostraka._blocking.call import BlockingCall
 from ostraka._blocking.fork_pause import ForkPause
 from ostraka._blocking.waiting import current_caller, thread_id, uses_gevent
-from ostraka._calls.direct import DirectCall
-from ostraka._client.base import BaseClient
-from ostraka._leases.owners import calling_thread
-from ostraka._leases.validity import RENEW_AFTER_SHARE
-from ostraka._shared import uwsgi_master
-from ostraka.clock import BootClock, BootClockLoop, time_limit
+from ostraka._core.calls.direct import DirectCall
+from ostraka._core.leases.owners import calling_thread
+from ostraka._core.leases.validity import RENEW_AFTER_SHARE
+from ostraka._core.state.base import BaseClient
+from ostraka._util import process, uwsgi_master
+from ostraka._util.clock import BootClock, BootClockLoop, time_limit
 from ostraka.errors import ClientClosed, OutcomeUnknown
-from ostraka.transport import process
 
 Result = TypeVar("Result")
 Value = TypeVar("Value")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from ostraka._client.admin import Progress
-from ostraka._codec import Duration
+from ostraka._aio.methods.admin import Progress
+from ostraka._protocol.codec import Duration
 from ostraka.v1 import cluster_pb2
 
 

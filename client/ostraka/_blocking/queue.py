@@ -11,22 +11,24 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
+from ostraka._aio import queue as aio
+from ostraka._aio.enclosing import outside_transactions, running_functions
+from ostraka._aio.queue import puts as queue_puts
+from ostraka._aio.queue.moves import UNUSED, Ending
+from ostraka._aio.queue.worker import SHUTDOWN_TIMEOUT_S, Handler, Settings, Worker, routes_of
 from ostraka._blocking.generated.queue import JobMethods, QueueMethods
 from ostraka._blocking.locks import _block_exit, _Resource
 from ostraka._blocking.worker_threads import HandlerThreads
-from ostraka._client.enclosing import outside_transactions, running_functions
-from ostraka._codec import Bytes, Duration, Fence, delay_of
+from ostraka._protocol.codec import Bytes, Duration, FenceOption, delay_of
+from ostraka._util.public import public
 from ostraka.errors import ClientClosed
-from ostraka.recipes import queue as aio
-from ostraka.recipes.queue import puts as queue_puts
-from ostraka.recipes.queue.moves import UNUSED, Ending
-from ostraka.recipes.queue.worker import SHUTDOWN_TIMEOUT_S, Handler, Settings, Worker, routes_of
 
 __all__ = ["Job", "Queue"]
 
 
+@public("ostraka")
 class Job(JobMethods, _Resource[aio.Job]):
     """One delivery of a job. Get one from `Queue.take`.
 
@@ -46,19 +48,18 @@ class Job(JobMethods, _Resource[aio.Job]):
         set aside as failed instead. This has no effect on a job that was acknowledged, released or delivered again.
 
         Args:
-            delay: The seconds to wait instead of the backoff. Available since 0.4.
-            error: The reason, which is stored as the job's last error. Available since 0.4.
+            delay: The seconds to wait instead of the backoff.
+            error: The reason, which is stored as the job's last error.
 
         Raises:
             Aborted: The enclosing transaction function has outdated reads. It runs again, and still holds the job.
                 The job also stays claimed if the validation of those reads raises another error.
             Retryable, OutcomeUnknown: The cluster was unavailable. The claim is no longer renewed, and expires.
-            NotUpgraded: `delay` was passed, and a node runs a release before 0.4. The claim expires in this case too.
         """
         self._end(Ending.of(error, None if delay is None else delay_of(delay)))
 
     def fail(self, error: BaseException | str) -> None:
-        """Set the job aside as failed now, without further attempts. Available since 0.5.
+        """Set the job aside as failed now, without further attempts.
 
         Use this for an error that a retry cannot fix. `Queue.retry` makes the job ready again. The call has no effect
         in the same cases as `release`, and raises the same errors.
@@ -72,7 +73,7 @@ class Job(JobMethods, _Resource[aio.Job]):
         self._end(Ending.fatal(error))
 
     def postpone(self, delay: Duration) -> None:
-        """Return the job for a later delivery, without using an attempt. Available since 0.5.
+        """Return the job for a later delivery, without using an attempt.
 
         Use this if nothing is wrong with the job, for example at a rate limit. The call has no effect in the same
         cases as `release`, and raises the same errors.
@@ -96,48 +97,6 @@ class Job(JobMethods, _Resource[aio.Job]):
                 fallback = UNUSED if running_functions() else ending
                 self._portal.start(self._inner._release_unless_revoked(fallback))
             raise
-
-    @property
-    def id(self) -> int:
-        """The number that `Queue.put` returned. It is the same in every delivery of the job."""
-        return self._inner.id
-
-    @property
-    def queue(self) -> str:
-        """The name of the job's queue. Available since 0.5."""
-        return self._inner.queue
-
-    @property
-    def value(self) -> bytes:
-        """The content of the job."""
-        return self._inner.value
-
-    @property
-    def text(self) -> str:
-        """The content of the job, decoded as UTF-8."""
-        return self._inner.text
-
-    def json(self) -> Any:
-        """Return the content of the job, parsed as JSON. Raises ValueError if it is not valid JSON."""
-        return self._inner.json()
-
-    @property
-    def deliveries(self) -> int:
-        """The number of times that the job has been claimed, starting at 1. It is the job's fencing token."""
-        return self._inner.deliveries
-
-    @property
-    def attempts(self) -> int:
-        """The number of deliveries that count toward `max_deliveries`, including this one. Available since 0.4.
-
-        It excludes those that were postponed or that a shutdown interrupted, and starts again after `Queue.retry`.
-        """
-        return self._inner.attempts
-
-    @property
-    def lost(self) -> bool:
-        """Whether another worker may have the job, because its claim has expired or `Queue.run` has released it."""
-        return self._inner.lost
 
     def __enter__(self) -> Self:
         try:
@@ -169,6 +128,7 @@ class Job(JobMethods, _Resource[aio.Job]):
                 raise
 
 
+@public("ostraka")
 class Queue(QueueMethods):
     """A FIFO queue that delivers each job to one worker at a time. Get one from `Client.queue`.
 
@@ -176,7 +136,7 @@ class Queue(QueueMethods):
     object between the threads or tasks of a process, because it combines their requests.
 
     Example:
-        queue = client.queue("emails", backoff=(1, 300), max_deliveries=10)
+        queue = client.queue("emails")
         queue.put("ada@example.com")
         with queue.take(timeout=5) as job:
             print(job.text)
@@ -188,11 +148,6 @@ class Queue(QueueMethods):
     def __bytes__(self) -> bytes:
         return bytes(self._inner)
 
-    @property
-    def name(self) -> str:
-        """The name of the queue."""
-        return self._inner.name
-
     def put_many(
         self,
         values: Iterable[Bytes],
@@ -200,10 +155,10 @@ class Queue(QueueMethods):
         delay: Duration | None = None,
         at: datetime | None = None,
         keys: Iterable[Bytes] | None = None,
-        fence: Fence | Iterable[Fence] | None = None,
+        fence: FenceOption = None,
         timeout: Duration | None = None,
     ) -> list[int]:
-        """Add any number of jobs in their order, much faster than a loop over `put`. Available since 0.5.
+        """Add any number of jobs in their order, much faster than a loop over `put`.
 
         The call is not atomic. If it fails, the jobs that it has added are the first ones.
 
@@ -226,13 +181,6 @@ class Queue(QueueMethods):
         jobs = queue_puts.jobs_of(bytes(self), values, keys, delay, at)  # The iterables may block or call the client.
         return self._portal.complete(self._inner._put_many(jobs, fence, timeout))
 
-    def stop(self) -> None:
-        """Make the waiting and all later calls of `take` on this object raise `WaitCancelled`. Available since 0.4.
-
-        Running jobs can still be finished. `run` waits for them, as it does after SIGTERM, and then returns.
-        """
-        self._inner.stop()  # Any thread can call it, and it also applies to the calls that have not begun yet.
-
     def run(
         self,
         handler: Callable[[Job], object],
@@ -245,9 +193,10 @@ class Queue(QueueMethods):
         rotate: bool = False,
         stop_on_sigterm: bool = True,
     ) -> None:
-        """Call a function for each job, until SIGTERM arrives or `stop` is called. Available since 0.5.
+        """Call a function for each job, until SIGTERM arrives or `stop` is called.
 
         The job is acknowledged when the handler returns, unless the handler has finished it itself. If the handler
+        is a `transactional` function, the acknowledgement is part of its commit. If the handler
         raises an exception, that is logged and the job is released. The worker keeps running through outages. If this
         call is cancelled or interrupted, it releases the running jobs immediately.
 
@@ -315,7 +264,6 @@ class Queue(QueueMethods):
         Raises:
             QueueEmpty: No job became available in time.
             WaitCancelled: `cancel` or `stop` was called.
-            NotUpgraded: The queue has a `backoff`, and a node runs a release before 0.4.
             Retryable: The cluster was unavailable when the time ran out.
 
         Example:

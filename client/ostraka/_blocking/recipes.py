@@ -7,16 +7,18 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
+from ostraka._aio.recipes import permit, registration, rwlock, semaphore
 from ostraka._blocking.generated.recipes import BarrierMethods, PermitMethods, ReadWriteLockMethods, RegistrationMethods
 from ostraka._blocking.locks import BaseLock
 from ostraka._blocking.loop_thread import Portal, called_here
-from ostraka._codec import Duration
+from ostraka._protocol.codec import Duration
+from ostraka._util.public import public
 from ostraka.errors import ClientClosed
-from ostraka.recipes import permit, registration, rwlock, semaphore
 
 __all__ = ["Barrier", "Permit", "ReadWriteLock", "Registration", "Semaphore"]
 
 
+@public("ostraka")
 class Permit(PermitMethods, BaseLock[permit.Permit]):
     """A semaphore, or the read or write side of a read-write lock.
 
@@ -25,6 +27,7 @@ class Permit(PermitMethods, BaseLock[permit.Permit]):
     """
 
 
+@public("ostraka")
 class Semaphore(Permit):
     """A named semaphore that has at most `limit` holders in the whole cluster. Get one from `Client.semaphore`.
 
@@ -44,6 +47,7 @@ class Semaphore(Permit):
         return self._inner.limit
 
 
+@public("ostraka")
 class ReadWriteLock(ReadWriteLockMethods):
     """A named lock that is held by any number of readers or by one writer. Get one from `Client.rwlock`.
 
@@ -54,8 +58,8 @@ class ReadWriteLock(ReadWriteLockMethods):
 
     Example:
         catalog = client.rwlock("catalog")
-        with catalog.write() as permit:
-            client.put("catalog/apples", "12", fence=permit)
+        with catalog.write():
+            client.put("catalog/apples", "12")
     """
 
     def __init__(self, portal: Portal, inner: rwlock.ReadWriteLock) -> None:
@@ -68,11 +72,6 @@ class ReadWriteLock(ReadWriteLockMethods):
         with called_here():
             return repr(self._inner)
 
-    @property
-    def name(self) -> str:
-        """The name of the lock."""
-        return self._inner.name
-
     def read(self) -> Permit:
         """Return the shared side of the lock, without acquiring it. Every call returns the same object."""
         return self._read
@@ -82,6 +81,7 @@ class ReadWriteLock(ReadWriteLockMethods):
         return self._write
 
 
+@public("ostraka")
 class Barrier(BarrierMethods):
     """A named barrier that opens each time `parties` callers are waiting at it. Get one from `Client.barrier`.
 
@@ -95,17 +95,8 @@ class Barrier(BarrierMethods):
     def __repr__(self) -> str:
         return repr(self._inner)
 
-    @property
-    def name(self) -> str:
-        """The name of the barrier."""
-        return self._inner.name
 
-    @property
-    def parties(self) -> int:
-        """The number of callers that pass together."""
-        return self._inner.parties
-
-
+@public("ostraka")
 class Registration(RegistrationMethods):
     """A key that exists while this process runs and can reach the cluster. Get one from `Client.register`.
 
@@ -147,20 +138,8 @@ class Registration(RegistrationMethods):
         with self._inner._leaving_block(error):
             self.close()
 
-    @property
-    def registered(self) -> bool:
-        """Whether the key exists and belongs to this registration, as far as the client knows."""
-        with called_here():
-            return self._inner.registered
-
-    @property
-    def taken(self) -> bool:
-        """Whether another registration or a put has replaced the key. It is written again when it becomes free."""
-        with called_here():
-            return self._inner.taken
-
     def close_on_sigterm(self, timeout: Duration = 2.0) -> None:
-        """On SIGTERM, close the registration, and then run the signal's previous handler. Available since 0.9.
+        """On SIGTERM, close the registration, and then run the signal's previous handler.
 
         A server is then no longer listed when it begins to drain its requests. Call this after the server has installed
         its own handler. Without a previous handler, the signal ends the process as usual. Python handles signals only

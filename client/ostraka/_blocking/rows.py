@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import NoReturn
 
 from ostraka._blocking.loop_thread import Portal
-from ostraka._calls.scan import Scan
-from ostraka.position import Position
-from ostraka.values import KeyValue
+from ostraka._core.calls.scan import Scan, no_truth_value
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import KeyValue
+from ostraka._util.public import public
 
 __all__ = ["Rows"]
 
 
+@public("ostraka")
 class Rows(Iterator[KeyValue]):
     """An iterator over the keys that `Client.range` returns. Iterating raises the exceptions of `Client.range`.
 
@@ -26,6 +29,9 @@ class Rows(Iterator[KeyValue]):
 
     def __repr__(self) -> str:
         return f"<ostraka.Rows {self._scan._describe()}>"
+
+    def __bool__(self) -> NoReturn:
+        raise no_truth_value()
 
     def __next__(self) -> KeyValue:
         while (row := next(self._page, None)) is None:

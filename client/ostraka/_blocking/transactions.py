@@ -1,30 +1,29 @@
-"""Transactions for the synchronous client. `ostraka.transactions` explains how they work."""
+"""Transactions for the synchronous client. `ostraka._aio.transactions.transaction` explains how they work."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
-from datetime import datetime
 from types import TracebackType
-from typing import Any, Self, SupportsBytes, TypeVar, overload
+from typing import Any, Self, TypeVar
 
-from ostraka import transactions
+from ostraka._aio.queue.typed_jobs import BaseTypedJob
+from ostraka._aio.transactional import check_not_generator, is_interruption
+from ostraka._aio.transactions import transaction as transactions
 from ostraka._blocking.generated.transactions import TransactionMethods
 from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.queue import Job
-from ostraka._calls.bulk import key_windows
-from ostraka._client.transactional import check_not_generator, is_interruption
-from ostraka._codec import Bytes, Duration, Leased
-from ostraka._shared.deprecation import deprecated, warns_of_positional_end
-from ostraka._typed.jobs import BaseTypedJob
-from ostraka.txn import Compare
-from ostraka.values import KeyValue
+from ostraka._core.calls.bulk import key_windows
+from ostraka._protocol.codec import Bytes
+from ostraka._protocol.values import KeyValue
+from ostraka._util.public import public
 
 __all__ = ["Transaction"]
 
 Result = TypeVar("Result")
 
 
+@public("ostraka")
 class Transaction(TransactionMethods):
     """A transaction that records its reads, buffers its writes, and commits them atomically.
 
@@ -50,8 +49,6 @@ class Transaction(TransactionMethods):
     def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[KeyValue | None]:
         """Read several keys in one round trip, taking the transaction's own writes into account.
 
-        Available since 0.5.
-
         Args:
             keys: The keys, which may repeat and may be in any shards.
             for_update: Reserve all keys first, as in `get`. Their order does not matter.
@@ -71,83 +68,11 @@ class Transaction(TransactionMethods):
         listed = [key for window in key_windows(keys) for key in window]
         return self._call(lambda inner: inner.get_many(listed, for_update=for_update))
 
-    def put(
-        self,
-        key: Bytes,
-        value: Bytes,
-        *,
-        ttl: Duration | None = None,
-        keep_ttl: bool = False,
-        lease: Leased | int | None = None,
-    ) -> None:
-        """Set a key when the transaction commits. `ttl`, `keep_ttl` and `lease` work as in `Client.put`.
-
-        `ttl` and `keep_ttl` are available since 0.3.
-
-        Raises:
-            RuntimeError: The transaction has ended.
-        """
-        self._inner.put(key, value, ttl=ttl, keep_ttl=keep_ttl, lease=lease)
-
-    def increment(
-        self, key: Bytes, by: int = 1, *, min: int | None = None, max: int | None = None, ttl: Duration | None = None
-    ) -> None:
-        """Add to a counter when the transaction commits. The arguments are those of `Client.increment`.
-
-        This does not read the key, so it does not conflict with other writes. `get` returns the new value, but makes
-        the commit depend on the key. The commit can raise `NotACounter`. Available since 0.3.
-
-        If the result would cross `min` or `max` (since 0.7), the commit writes nothing and raises `OutOfBounds`, even
-        if the transaction writes the key again. Reading that result raises the same error.
-
-        Raises:
-            NotACounter: The transaction itself has put a value that is not an integer, or its increments overflow.
-            OutOfBounds: The transaction itself has put or deleted the key, and the result would cross a bound.
-            RuntimeError: The transaction has ended.
-        """
-        self._inner.increment(key, by, min=min, max=max, ttl=ttl)
-
-    @overload
-    def delete(self, key: Bytes | None = None, *, end: Bytes | None = None, prefix: Bytes | None = None) -> None: ...
-
-    @overload
-    @deprecated("delete(a, b) deletes the range from a up to b: write end=b, or delete each key separately")
-    def delete(self, key: Bytes | None, end: Bytes | None, *, prefix: Bytes | None = None) -> None: ...
-
-    @warns_of_positional_end
-    def delete(self, key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> None:
-        """Delete one key, the keys in [key, end), or all keys with `prefix` when the transaction commits.
-
-        Pass `end` by name; a positional end emits a `FutureWarning`.
-
-        Raises:
-            RuntimeError: The transaction has ended.
-        """
-        self._inner.delete(key, end=end, prefix=prefix)
-
-    def enqueue(
-        self,
-        queue: Bytes | SupportsBytes,
-        value: Bytes,
-        *,
-        delay: Duration | None = None,
-        at: datetime | None = None,
-        key: Bytes | None = None,
-    ) -> None:
-        """Add a job to a `Queue`, or to the queue with that name, if and when the transaction commits.
-
-        The options are those of `Queue.put`. This never conflicts with other transactions. Available since 0.4.
-
-        Raises:
-            RuntimeError: The transaction has ended.
-        """
-        self._inner.enqueue(queue, value, delay=delay, at=at, key=key)
-
     def ack(self, job: Job | BaseTypedJob[Any, Job]) -> None:
         """Acknowledge a job if and when the transaction commits, so that its writes take effect exactly once.
 
         If the job's claim has ended, the commit writes nothing and raises `JobLost`, which is not retried. If the
-        transaction fails after this call, `Queue.run` and the job's `with` block release the job. Available since 0.6.
+        transaction fails after this call, `Queue.run` and the job's `with` block release the job.
 
         Args:
             job: A job of a plain or typed queue in the same cluster.
@@ -157,10 +82,8 @@ class Transaction(TransactionMethods):
             RuntimeError: The transaction has ended, or the job was already acknowledged or released.
 
         Example:
-            @client.transactional
-            def credit(tx, job):
-                account = tx.get("account")
-                tx.put("account", str(int(account.value) + int(job.text)))
+            with queue.take() as job, client.transaction() as tx:
+                tx.increment("account", int(job.text))
                 tx.ack(job)
         """
         plain = getattr(job, "raw", job)
@@ -170,13 +93,8 @@ class Transaction(TransactionMethods):
             )
         self._inner.ack(plain._inner)
 
-    def require(self, *compares: Compare) -> None:
-        """Add conditions that must be true for the transaction to commit, for example `tx.require(held(lock))`.
-
-        Raises:
-            RuntimeError: The transaction has ended.
-        """
-        self._inner.require(*compares)
+    def _ack_at_commit(self, job: Job | BaseTypedJob[Any, Job]) -> None:
+        self._inner._ack_at_commit((job if isinstance(job, Job) else job.raw)._inner)
 
     def __enter__(self) -> Self:
         self._inner._enter()

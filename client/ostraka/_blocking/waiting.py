@@ -17,8 +17,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from ostraka._shared import main_hub
-from ostraka.transport import process
+from ostraka._util import main_hub, process, thread_signals
 
 new_lock: Final[Callable[[], _thread.LockType]] = process.original(_thread, "allocate_lock")
 """Creates a lock of the operating system, which gevent does not replace."""
@@ -45,7 +44,7 @@ def spawn(function: Callable[[], object], name: str) -> None:
     """Run a function of the application in a new thread, or in a new greenlet if the application uses greenlets."""
     if not main_hub.spawn(function):
         # Starting a named thread waits until it runs, which the loop thread must not do. An unnamed thread does it.
-        start_named = partial(process.start_thread, function, name)
+        start_named = partial(process.start_thread, partial(thread_signals.call_unblocked, function), name)
         process.start_thread(start_named)
 
 

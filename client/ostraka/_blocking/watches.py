@@ -14,24 +14,26 @@ from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Any, Self
 
-from ostraka import cache, watches
+from ostraka._aio.cache import cache
+from ostraka._aio.cache.mirror import Mirror
+from ostraka._aio.cache.states import Service
+from ostraka._aio.watches import watch as watches
+from ostraka._blocking.generated.watches import WatchMethods
 from ostraka._blocking.loop_thread import LoopBlocked, Portal, is_loop_thread
-from ostraka._blocking.wrapping import Wrapper
-from ostraka._cache.mirror import Mirror
-from ostraka._cache.states import Service
-from ostraka._client.lifecycle import Watching
-from ostraka._codec import Duration
-from ostraka._shared import uwsgi_master
-from ostraka._shared.announcements import announce
+from ostraka._core.announcements import announce
+from ostraka._core.state.lifecycle import Watching
+from ostraka._protocol.codec import Duration
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import Event
+from ostraka._util import process, thread_signals, uwsgi_master
+from ostraka._util.public import public
 from ostraka.errors import ClientClosed
-from ostraka.position import Position
-from ostraka.transport import process
-from ostraka.values import Event
 
 __all__ = ["Cache", "Subscription", "Watch"]
 
 
-class Watch(Wrapper[watches.Watch], Iterator[Event]):
+@public("ostraka")
+class Watch(WatchMethods, Iterator[Event]):
     """An iterator over the changes to a key or a key range. Get one from `Client.watch`.
 
     The iteration waits for the next event, also during an outage, and ends when the watch is closed or reaches its end
@@ -69,21 +71,6 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
         if event is None:
             raise StopIteration
         return event
-
-    @property
-    def position(self) -> Position | None:
-        """The position up to which every event has been delivered. Pass it as `after` to resume from there.
-
-        It passes a revision only with the last event of that revision, so a watch that resumes from the middle of a
-        revision delivers the whole revision again. It is None until the watch has started and has delivered its initial
-        state.
-        """
-        return self._inner.position
-
-    @property
-    def closed(self) -> bool:
-        """Whether the watch was closed, or a wait for events has found that it has reached its end position."""
-        return self._inner.closed
 
     def poll(self, timeout: Duration | None = None) -> Event | None:
         """Wait for the next event.
@@ -138,6 +125,7 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
         return not self.closed and self._portal.run(self._inner._receive(deadline))
 
 
+@public("ostraka")
 class Subscription(watches.BaseSubscription):
     """Calls a function with each event of a watch, on a thread of its own. `Client.on_change` creates one.
 
@@ -158,7 +146,8 @@ class Subscription(watches.BaseSubscription):
         super().__init__(watch._inner._spec, function, on_error, keeps_trying=keeps_trying)
         self._portal = watch._portal
         self._has_started = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="ostraka-on-change", daemon=True)
+        run = thread_signals.blocking(self._run)
+        self._thread = threading.Thread(target=run, name="ostraka-on-change", daemon=True)
         try:
             if keeps_trying:
                 # This is not left to the new thread. If the process forked before that thread ran, the subscription
@@ -188,7 +177,7 @@ class Subscription(watches.BaseSubscription):
         """
         self._spec.check_open_if_replaced()
         if not self._has_started.is_set():
-            with self._source.awaited():
+            with self._source.awaited(for_start=True):
                 self._has_started.wait()
         if self._start_error is not None:
             raise self._start_error
@@ -196,7 +185,7 @@ class Subscription(watches.BaseSubscription):
     def wait(self) -> None:
         """Wait until the subscription has ended, and raise its `error` if it has one.
 
-        During the wait, a denial or a compaction ends even a subscription that would otherwise continue.
+        During the wait, a denial or a compaction ends a subscription without `initial=True`.
         """
         self._spec.check_open_if_replaced()
         with self._source.awaited():
@@ -268,9 +257,9 @@ class Subscription(watches.BaseSubscription):
 
     def _call(self, function: Callable[[Any], object], argument: object) -> None:
         try:
-            result = function(argument)
+            result = thread_signals.call_unblocked(function, argument)
             if inspect.isawaitable(result):
-                asyncio.run(_await(result))
+                thread_signals.call_unblocked(asyncio.run, _await(result))
         except BaseException:  # SystemExit would end only this thread, and silently.
             self._log_callback_failure(argument)
 
@@ -279,6 +268,7 @@ async def _await(result: Awaitable[object]) -> None:
     await result
 
 
+@public("ostraka")
 class Cache(cache.CacheView):
     """A read-only mapping from keys to values that a watch keeps up to date. Get one from `Client.cache`.
 

@@ -15,10 +15,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+from ostraka._aio.queue import Job
+from ostraka._aio.queue.worker import Worker, check_has_run
 from ostraka._blocking.loop_thread import Portal
+from ostraka._util import thread_signals
 from ostraka.errors import ClientClosed
-from ostraka.recipes.queue import Job
-from ostraka.recipes.queue.worker import Worker, check_has_run
 
 
 class _Work(NamedTuple):
@@ -58,7 +59,8 @@ class HandlerThreads:
         try:
             while works := self._portal.run(self._supervise(worker)):
                 for work in works:
-                    threading.Thread(target=self._serve, args=([work],), name="ostraka-worker", daemon=True).start()
+                    serve = thread_signals.blocking(self._serve)
+                    threading.Thread(target=serve, args=([work],), name="ostraka-worker", daemon=True).start()
         except BaseException:
             with suppress(ClientClosed):
                 self._portal.complete(self._abort())
@@ -107,7 +109,7 @@ class HandlerThreads:
         """Run a handler, unless the worker has already taken its job back. Return its exception, if it raises one."""
         try:
             if not work.job._revocation:
-                check_has_run(self._context.copy().run(work.handler, work.job))
+                check_has_run(thread_signals.call_unblocked(self._context.copy().run, work.handler, work.job))
         except BaseException as error:  # Even SystemExit ends only the job, and not the thread.
             return error
         return None

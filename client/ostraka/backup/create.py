@@ -13,28 +13,27 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from ostraka._client.base import core_of
-from ostraka._shared import row_hash
-from ostraka._shared.row_hash import RowFields
-from ostraka.backup.cuts import (
+from ostraka._core.state.base import core_of
+from ostraka._protocol import row_hash
+from ostraka._protocol.row_hash import RowFields
+from ostraka.backup._cuts import (
     Cuts,
     FirstCutConfirmer,
     TakenCut,
     copy_lease_pages,
     copy_leases,
-    describe,
     meta_of,
     name_of,
 )
+from ostraka.backup._export import Export
+from ostraka.backup._pages import copy_rows
+from ostraka.backup._source import Source, describe, describe_node, node_leases, node_rows
+from ostraka.backup._unlisted import estimate_expiries
+from ostraka.backup._writer import BackupWriter
 from ostraka.backup.errors import BackupDamaged
-from ostraka.backup.export import Export
 from ostraka.backup.job import BackupRejected, Job, Observer, Result, RunBlocking, in_thread, record
 from ostraka.backup.model import Shard
-from ostraka.backup.pages import copy_rows
 from ostraka.backup.reader import BackupReader
-from ostraka.backup.source import Source, describe_node, node_leases, node_rows
-from ostraka.backup.unlisted import estimate_expiries
-from ostraka.backup.writer import BackupWriter
 from ostraka.errors import Compacted, OstrakaError
 
 if TYPE_CHECKING:
@@ -67,7 +66,6 @@ async def create_backup(
         observer: Receives the progress.
 
     Raises:
-        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable: The cluster was unavailable at the start, or for 60 seconds afterwards.
         Compacted: The cut was compacted manually, or after its hold could not be renewed.
         BackupRejected: The file is a backup that is damaged, belongs to another cluster, predates a recovery or has

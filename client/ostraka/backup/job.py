@@ -9,14 +9,14 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
-from ostraka._client.base import core_of
-from ostraka._client.core import Core
-from ostraka._shared.background import shielded
-from ostraka._shared.waiting import Backoff, Retry
+from ostraka._core.state.base import core_of
+from ostraka._core.state.core import Core
+from ostraka._util.background import shielded
+from ostraka._util.waiting import Backoff, Retry
+from ostraka.backup._source import Source, record_backup
 from ostraka.backup.errors import BackupBusy
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
-from ostraka.backup.source import Source, record_backup
 from ostraka.backup.verification import stored_rows, verify
 from ostraka.errors import OstrakaError, Retryable
 
@@ -43,7 +43,6 @@ class EstimatedExpiries(NamedTuple):
     """The numbers of keys whose expiry at a cut is not known, because their leases ended before they were listed.
 
     Each key gets at least the time that is named below, and at least the time that the previous cut has recorded.
-    Since 0.7.
     """
 
     current: int = 0
@@ -63,7 +62,7 @@ class Result:
     is_recorded: bool = False
     """Whether the cluster has recorded the cut's time for its last-backup metric."""
     estimated: EstimatedExpiries = EstimatedExpiries()  # noqa: RUF009
-    """The keys for which the cut has an estimate instead of their expiry. Since 0.7."""
+    """The keys for which the cut has an estimate instead of their expiry."""
 
 
 def _ignore(*report: object) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ostraka.position import Position
+from ostraka._protocol.position import Position
 from ostraka.v1.common_pb2 import Position as WirePosition
 
 __all__ = ["Confirmation", "Cut", "Lease", "Shard"]
@@ -39,7 +39,7 @@ class Lease(NamedTuple):
 
 
 class Confirmation(NamedTuple):
-    """The result of comparing the rows of a cut with the row hashes of the replicas. Since 0.4."""
+    """The result of comparing the rows of a cut with the row hashes of the replicas."""
 
     is_confirmed: bool = False
     """Whether two independent replicas of every shard had exactly the cut's rows."""

@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import Final, NamedTuple
 
-from ostraka.backup.database import primary_code_of
+from ostraka.backup._database import primary_code_of
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import interruptible
 

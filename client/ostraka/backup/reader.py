@@ -13,14 +13,15 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Literal, Self
 
-from ostraka._codec import Bytes, as_bytes
-from ostraka._shared import row_hash
-from ostraka._shared.key_ranges import next_key
-from ostraka._shared.row_hash import RowFields
-from ostraka._shared.unix_time import timestamp
-from ostraka._shared.wall_times import is_unambiguous
-from ostraka.backup import schema
-from ostraka.backup.database import (
+from ostraka._protocol import row_hash
+from ostraka._protocol.codec import Bytes, as_bytes
+from ostraka._protocol.key_ranges import next_key
+from ostraka._protocol.row_hash import RowFields
+from ostraka._protocol.wall_times import is_unambiguous
+from ostraka._util.clock import SystemWallClock
+from ostraka._util.unix_time import timestamp
+from ostraka.backup import _schema as schema
+from ostraka.backup._database import (
     HEADER_BYTES,
     MAGIC,
     check_format,
@@ -35,7 +36,6 @@ from ostraka.backup.database import (
 )
 from ostraka.backup.errors import BackupDamaged, NoSuchCut
 from ostraka.backup.model import Confirmation, Cut, Lease, Shard
-from ostraka.clock import SystemWallClock
 
 __all__ = ["BackupReader"]
 

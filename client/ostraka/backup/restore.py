@@ -20,22 +20,22 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from ostraka._calls.splits import repeat_while_preparing
-from ostraka._client.base import core_of
-from ostraka._client.check import can_hash_by_checksums, hash_shards
-from ostraka._codec import Bytes, as_bytes
-from ostraka._shared import etcd_prefix, row_hash
-from ostraka._shared.key_ranges import SMALLEST_KEY, prefix_end
-from ostraka._shared.unix_time import timestamp
+from ostraka._core.calls.splits import repeat_while_preparing
+from ostraka._core.state.base import core_of
+from ostraka._protocol import etcd_prefix, restore_names, row_hash
+from ostraka._protocol.codec import Bytes, as_bytes
+from ostraka._protocol.key_ranges import SMALLEST_KEY, prefix_end
+from ostraka._util.clock import SystemWallClock, WallClock
+from ostraka._util.unix_time import timestamp
+from ostraka.backup._replica_checks import hash_shards
+from ostraka.backup._restore_boundaries import SHARDS_MAX, even_boundaries
+from ostraka.backup._restore_import import import_cut
+from ostraka.backup._restore_start import TOKEN_EPOCH_MS, Start, start_after
+from ostraka.backup._restore_steps import Steps
+from ostraka.backup._source import cluster_time_ms
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
-from ostraka.backup.restore_boundaries import SHARDS_MAX, even_boundaries
-from ostraka.backup.restore_import import import_cut
-from ostraka.backup.restore_start import TOKEN_EPOCH_MS, Start, start_after
-from ostraka.backup.restore_steps import Steps
-from ostraka.backup.source import cluster_time_ms
 from ostraka.backup.verification import stored_rows, verify
-from ostraka.clock import SystemWallClock, WallClock
 from ostraka.errors import (
     ChangeRejected,
     InvalidRequest,
@@ -118,7 +118,7 @@ async def restore(
             the new boundaries are impossible; the clocks are evidently wrong; or the backup's access policy would
             lock out the client.
         RestoreIncomplete: The restore was interrupted after it had begun.
-        OstrakaError: The cluster could not be reached, or has not been upgraded to 0.3. Nothing was changed.
+        OstrakaError: The cluster could not be reached. Nothing was changed.
 
     Example:
         with BackupReader("shop.db") as backup:
@@ -185,7 +185,8 @@ class _Restore:
         self._steps = Steps(client)
         cluster_id = backup.meta.get("cluster_id", "unknown")[:32]
         short_hash = cut.row_hash >> 96  # These are the highest 32 of its 128 bits.
-        self._name = f"cut {cut.number} ({timestamp(cut.time_ms)}, hash {short_hash:08x}) of cluster {cluster_id}"
+        description = f"{cut.number} ({timestamp(cut.time_ms)}, hash {short_hash:08x})"
+        self._name = restore_names.name_of(description, cluster_id)
         """Identifies the cut. The shards store it, so that a later attempt recognizes its own restore."""
 
     async def run(self, compute_start: Callable[[], Start], layout: _Layout) -> Restored:
@@ -358,8 +359,8 @@ class _Restore:
         return self._result(shards, resumed=True)
 
     async def _has_rows_of_cut(self, advance: Callable[[int], None], checksum_hash: int | None = None) -> bool:
-        """Compare the cluster with the cut. From feature level 12 on, the cut's hash by checksums makes that faster."""
-        by_checksums = checksum_hash is not None and await can_hash_by_checksums(self._client)
+        """Compare the cluster with the cut. The cut's hash by checksums makes that faster."""
+        by_checksums = checksum_hash is not None
         hashes = await hash_shards(self._client, advance, by_checksums=by_checksums)
         expected = checksum_hash if by_checksums else self._cut.row_hash
         return row_hash.combine(*(shard.row_hash for shard in hashes)) == expected

@@ -14,18 +14,19 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
-from ostraka._client.base import core_of
-from ostraka._shared.unix_time import timestamp
-from ostraka._shared.wall_times import SKEW_MS_MAX
-from ostraka.backup.cuts import Cuts, NewBackupNeeded, check_identity, copy_leases, describe, prepare_confirmation
+from ostraka._core.state.base import core_of
+from ostraka._protocol.wall_times import SKEW_MS_MAX
+from ostraka._util.clock import SystemWallClock, WallClock
+from ostraka._util.unix_time import timestamp
+from ostraka.backup._cuts import Cuts, NewBackupNeeded, check_identity, copy_leases, prepare_confirmation
+from ostraka.backup._pages import copy_changes
+from ostraka.backup._source import describe
+from ostraka.backup._unlisted import estimate_expiries
+from ostraka.backup._writer import CutWriter
 from ostraka.backup.errors import BackupChanged
 from ostraka.backup.job import Job, Observer, Result, RunBlocking, in_thread, record
 from ostraka.backup.model import Cut
-from ostraka.backup.pages import copy_changes
 from ostraka.backup.reader import BackupReader
-from ostraka.backup.unlisted import estimate_expiries
-from ostraka.backup.writer import CutWriter
-from ostraka.clock import SystemWallClock, WallClock
 from ostraka.errors import Compacted
 
 if TYPE_CHECKING:
@@ -62,7 +63,6 @@ async def update_backup(
         NewBackupNeeded: Some changes were compacted, the backup is stale or belongs to another cluster, or the cluster
             was recovered from the loss of a quorum.
         BackupContradicted: The replicas contradict the rows of the new cut.
-        NotUpgraded: The cluster has not been upgraded to 0.3 or later.
         Retryable: The cluster was unavailable at the start, or for 60 seconds afterwards.
         BackupFileError: The file is not a backup, is damaged, cannot be written, or was changed by another process.
     """
@@ -104,7 +104,7 @@ async def follow_backup(
         wall: As in `update_backup`.
 
     Raises:
-        NewBackupNeeded, BackupContradicted, NotUpgraded, BackupFileError: As in `update_backup`.
+        NewBackupNeeded, BackupContradicted, BackupFileError: As in `update_backup`.
         ValueError: `interval` is not positive, or is longer than 5 hours.
     """
     if not 0 < interval <= INTERVAL_S_MAX:

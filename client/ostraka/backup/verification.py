@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from ostraka._shared import row_hash
-from ostraka.backup import schema
-from ostraka.backup.database import code_of, decoding
+from ostraka._protocol import row_hash
+from ostraka.backup import _schema as schema
+from ostraka.backup._database import code_of, decoding
 from ostraka.backup.errors import BackupDamaged
 from ostraka.backup.reader import BackupReader, latest_number, page_of
 

@@ -12,17 +12,17 @@ Record each operation with its result, and then check whether the history is lin
 `ostraka.checking.witness` checks operations of any kind against the order in which the store applied them.
 `ostraka.checking.transactions` checks whether transactions are serializable.
 
-The package depends only on the standard library. DESIGN.md describes the algorithms.
+The package shares no logic with the SDK or the server. DESIGN.md describes the algorithms.
 """
 
 from __future__ import annotations
 
-from .acknowledged import Gap, LostWrite, longest_gap, lost_writes
-from .calls import Outcome
-from .explain import Violation
-from .history import Call, History, Kind, Operation
-from .jsonl import dump_operations, load_operations
-from .linearizability import Result, Verdict, check_linearizable
+from ostraka.checking._acknowledged import Gap, LostWrite, longest_gap, lost_writes
+from ostraka.checking._calls import Outcome
+from ostraka.checking._explain import Violation
+from ostraka.checking._history import Call, History, Kind, Operation
+from ostraka.checking._jsonl import dump_operations, load_operations
+from ostraka.checking._linearizability import Result, Verdict, check_linearizable
 
 __all__ = [
     "Call",

@@ -12,7 +12,8 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from ostraka import OstrakaError, OutcomeUnknown, Retryable
-from ostraka._shared.announcements import announce_assignment
+from ostraka._core.announcements import announce_assignment
+from ostraka._util import thread_signals
 
 FAILURES_MAX: Final = 2
 """The number of calls that must fail one after another. One failure can be due to an election."""
@@ -104,6 +105,7 @@ def in_a_task(probe: Probe) -> Callable[[], bool]:
 def in_a_thread(probe: Probe) -> Callable[[], bool]:
     """Run a probe that never suspends on a new thread. In a forked process, it does not count as running."""
     # One call of `next` runs the whole coroutine, and its default absorbs the final StopIteration.
-    thread = threading.Thread(target=next, args=(probe.__await__(), None), name="ostraka-limits-probe", daemon=True)
+    run = thread_signals.blocking(next)
+    thread = threading.Thread(target=run, args=(probe.__await__(), None), name="ostraka-limits-probe", daemon=True)
     thread.start()
     return thread.is_alive

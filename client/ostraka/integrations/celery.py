@@ -8,7 +8,7 @@ sent twice. DESIGN.md states the invariants.
 That process is *active*, and the others are *standbys*. They share these names under their prefix:
 
     lock         The lock, which fences all writes.
-    active       The broker, tasks and fencing token of the active process, so that a standby can warn of a mismatch.
+    active       The broker, tasks and fencing token of the active process, so that a standby can detect a mismatch.
     runs/NAME    The *record* of one entry of the schedule, which is a JSON object with these fields:
                    at        The time from which the schedule counts, which is normally that of the last run.
                    count     The number of runs.
@@ -32,9 +32,11 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from celery import Celery, beat, schedules
+from celery.exceptions import ImproperlyConfigured
 from celery.utils.time import maybe_make_aware
 
 from ostraka import Client, KeyValue, Lock, OstrakaError, Permanent, Retryable
+from ostraka._util import thread_signals
 from ostraka.txn import Get, Put, held, mod_revision
 
 __all__ = ["Scheduler"]
@@ -48,6 +50,8 @@ _SKEW_MAX: Final = timedelta(minutes=1)
 """A last run that is further in the future than this is reported."""
 _ABSENT: Final = "absent"
 """The schedule in the record of an entry that the active process does not have."""
+_CLEANUP: Final = "celery.backend_cleanup"
+"""The task that Celery adds to the schedule of any application."""
 
 _Fence = tuple[Any, int]
 """The name of the lock, and the fencing token of one acquisition."""
@@ -192,24 +196,36 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._announced = fence
 
     def _compare_with_active(self) -> None:
-        """Warn if the active process does not send this process's tasks to this process's broker."""
+        """Raise ImproperlyConfigured if the active process belongs to another application. Warn if it lacks tasks."""
         stored = self._client.get(self._prefix + "active")
         own = self._application()
         try:
             active = stored.json() if stored else {}
             is_current = active["token"] == self._lock.info().holder.token
-            unsent = sorted({*own["tasks"]} - {*active["tasks"]})
+            active_tasks = {*active["tasks"]} - {_CLEANUP}
             broker = active["broker"]
-        except (ValueError, TypeError, KeyError):  # Release 0.4 does not describe its application.
+        except (ValueError, TypeError, KeyError):  # The record is missing or invalid.
             return
 
-        if is_current and (unsent or broker != own["broker"]):
-            difference = f"does not schedule {', '.join(unsent)}" if unsent else "has another broker URL"
+        if not is_current:
+            return
+
+        own_tasks = {*own["tasks"]} - {_CLEANUP}
+        has_other_broker = broker != own["broker"]
+        if has_other_broker or (own_tasks != active_tasks and own_tasks.isdisjoint(active_tasks)):
+            difference = "has another broker URL" if has_other_broker else "schedules none of this application's tasks"
+            raise ImproperlyConfigured(
+                f"the beat process that holds {self._lock.name} {difference}, so only one of the two would send its "
+                "tasks: give each application its own ostraka_beat_prefix, or stop that process if this one replaces it"
+            )
+
+        unsent = ", ".join(sorted(own_tasks - active_tasks))
+        if unsent:
             self._report(
                 "application",
-                difference,
-                f"This process sends no tasks, and the process that holds {self._lock.name} {difference}. Unless a "
-                "deployment is in progress, two applications share that prefix: give each its own ostraka_beat_prefix.",
+                unsent,
+                f"The process that holds {self._lock.name} does not schedule {unsent}. Unless a deployment is in "
+                "progress, two applications share that prefix: give each its own ostraka_beat_prefix.",
             )
 
     def _resign(self) -> None:
@@ -268,7 +284,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _reschedule(self, entry: beat.ScheduleEntry, record: _Record, fence: _Fence) -> bool:
         """Record an entry's new schedule, which counts from now. The time in the record never moves back."""
         fields = dict(record.fields)
-        if "schedule" in fields:  # Release 0.4 stores none, so its last run still counts.
+        if "schedule" in fields:  # A record from release 0.4 has none, so its last run still counts.
             fields["at"] = max(self._now(entry), entry.last_run_at).astimezone(UTC).isoformat()
         return self._amend(record.stored, fields | {"schedule": _described(entry.schedule)}, fence)
 
@@ -445,9 +461,8 @@ def _released_if_stuck(lock: Lock) -> Iterator[None]:
             lock.release()
 
     timer = threading.Timer(lock.timeout, release)
-    timer.daemon = True
     try:
-        timer.start()
+        threading.Thread(target=thread_signals.blocking(timer.run), name="ostraka-timer", daemon=True).start()
         yield
     finally:
         timer.cancel()

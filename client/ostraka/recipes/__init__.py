@@ -1,1 +1,1 @@
-"""Coordination recipes, built on transactions, leases and watches. DESIGN.md describes how they work."""
+"""The public path of `ostraka.recipes.queue.PendingJob`. The methods of a client create all recipes."""

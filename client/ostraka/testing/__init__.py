@@ -19,21 +19,29 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ostraka.testing.cluster import Cluster
-    from ostraka.testing.errors import ClusterError
-    from ostraka.testing.jobs import run_jobs
-    from ostraka.testing.mixin import ClusterMixin
-    from ostraka.testing.node import Node
+    from ostraka.testing._cluster import Cluster
+    from ostraka.testing._errors import ClusterError
+    from ostraka.testing._jobs import run_jobs
+    from ostraka.testing._mixin import ClusterMixin
+    from ostraka.testing._node import Node
+    from ostraka.testing._redirection import real_clients
 
-__all__ = ["Cluster", "ClusterError", "ClusterMixin", "Node", "run_jobs"]
+__all__ = ["Cluster", "ClusterError", "ClusterMixin", "Node", "real_clients", "run_jobs"]
 
-_MODULES = {"Cluster": "cluster", "ClusterError": "errors", "ClusterMixin": "mixin", "Node": "node", "run_jobs": "jobs"}
+_MODULES = {
+    "Cluster": "cluster",
+    "ClusterError": "errors",
+    "ClusterMixin": "mixin",
+    "Node": "node",
+    "real_clients": "redirection",
+    "run_jobs": "jobs",
+}
 
 
 def __getattr__(name: str) -> object:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    return getattr(importlib.import_module(f"{__name__}._{_MODULES[name]}"), name)
 
 
 def __dir__() -> list[str]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from itertools import groupby
 
-from ostraka._shared.key_ranges import next_key
-from ostraka.sync import Client
+from ostraka._blocking.client import Client
+from ostraka._protocol.key_ranges import next_key
 from ostraka.testing._baseline import Baseline
 from ostraka.v1.access_pb2 import ACCESS_OFF, PolicyChange
 from ostraka.v1.lease_pb2 import LeaseInfo

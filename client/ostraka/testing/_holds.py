@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from ostraka import aio
+from ostraka._aio.locks.election import Election
+from ostraka._aio.locks.lock import BaseLock, fences_behind
+from ostraka._aio.queue import Job, claim_lease
+from ostraka._aio.recipes.rwlock import ReadWriteLock
+from ostraka._blocking.generated.typed_queue import TypedJob
 from ostraka._blocking.loop_thread import called_here
-from ostraka._blocking.typed_queue import TypedJob
 from ostraka._blocking.wrapping import unwrapped
-from ostraka._codec import lease_id, name_and_token
-from ostraka.election import Election
-from ostraka.locks import BaseLock, fences_behind
-from ostraka.recipes.queue import Job, claim_lease
-from ostraka.recipes.rwlock import ReadWriteLock
+from ostraka._protocol.codec import lease_id, name_and_token
 
 
 def fences_of(held: object) -> list[tuple[bytes, int]] | None:

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import pytest
 
+from ostraka.testing._cluster import Cluster
 from ostraka.testing._pool import Pool
-from ostraka.testing.cluster import Cluster
 
 CLUSTER: Final = pytest.StashKey[Cluster]()
 _SETUP_FUNCTIONS: Final = ("_pytest.python", "_pytest.unittest")

@@ -8,19 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import traceback
 import weakref
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from ostraka._cache.mirror import mirrors
-from ostraka._calls.caller import ClusterCaller
-from ostraka._routing import ambient
-from ostraka._shared import announcements
+from ostraka._aio.cache.mirror import mirrors
+from ostraka._aio.watches.watch import BaseSubscription
+from ostraka._core import announcements
+from ostraka._core.calls.caller import ClusterCaller
 from ostraka.errors import OstrakaError, Retryable
-from ostraka.testing.errors import ClusterError
-from ostraka.watches import BaseSubscription
+from ostraka.testing._errors import ClusterError
 
 TIMEOUT_S: Final = 30.0
 """The time for which a cache may catch up. An event loop of the application gets twice that time to respond."""
@@ -55,13 +55,19 @@ def _record(subject: object, undo: Callable[[Any], object], caller: ClusterCalle
     """Record an announced change, unless it is the start of a subscription that must outlive the test."""
     if isinstance(subject, BaseSubscription):
         # Another thread may belong to a fixture, and a module that a test imports is not imported again.
-        belongs_to_test = threading.current_thread() is threading.main_thread() and not ambient.importing_module()
+        belongs_to_test = threading.current_thread() is threading.main_thread() and not _is_importing()
         if not belongs_to_test:
             return
 
     # Another thread may end the test and empty the list at any time. Unlike an index, a slice cannot fail then.
     for changes in _recordings[-1:]:
         changes.append(_Change(weakref.ref(subject), undo, caller))
+
+
+def _is_importing() -> bool:
+    """Return whether the import of a module is running the caller."""
+    frames = (frame for frame, _ in traceback.walk_stack(None))
+    return any(frame.f_globals.get("__name__") == "importlib._bootstrap" for frame in frames)
 
 
 def _undo(change: _Change, endpoints: Collection[str]) -> None:

@@ -9,10 +9,10 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from typing import Any, Final
 
 from ostraka.testing._baseline import Baseline, combined
+from ostraka.testing._cluster import Cluster, unavailable
+from ostraka.testing._errors import ClusterError
 from ostraka.testing._objects import undoing_changes
 from ostraka.testing._redirection import Reopen, redirected
-from ostraka.testing.cluster import Cluster, unavailable
-from ostraka.testing.errors import ClusterError
 
 CLUSTERS_MAX: Final = 3
 """The number of clusters with different options that keep running. The least recently used one is closed."""

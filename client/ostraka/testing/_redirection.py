@@ -1,7 +1,6 @@
-"""Points the environment and the application's own clients at a test cluster, and back. DESIGN.md has the rules.
+"""Points the environment and all clients at a test cluster, and back. DESIGN.md has the rules.
 
-A client's *core* holds its connections and state, so a client is redirected by giving it another core. *Ambient*
-clients, such as those that took their endpoints from the environment, are redirected without being named.
+A client's *core* holds its connections and state, so a client is redirected by giving it another core.
 
 Redirections nest, and each restores the previous core when it ends:
 
@@ -22,13 +21,13 @@ from typing import Final
 from ostraka import aio
 from ostraka._blocking import loop_thread
 from ostraka._blocking.wrapping import unwrapped
-from ostraka._client.base import core_of
-from ostraka._client.core import Core
-from ostraka._client.visits import visiting
-from ostraka._routing import ambient
-from ostraka._routing.endpoints import LOCAL_ENDPOINTS, environment_endpoints, token_from_env
-from ostraka._shared.tokens import Secret
-from ostraka.transport.credentials import TokenSource, token_source
+from ostraka._core.routing import registry
+from ostraka._core.routing.endpoints import token_from_env
+from ostraka._core.state.base import core_of
+from ostraka._core.state.core import Core
+from ostraka._core.state.visits import visiting
+from ostraka._protocol.tokens import Secret
+from ostraka._transport.credentials import TokenSource, token_source
 
 _CREDENTIALS: Final = ("OSTRAKA_CA", "OSTRAKA_CERT", "OSTRAKA_KEY", "OSTRAKA_TOKEN", "OSTRAKA_TOKEN_FILE")
 
@@ -38,59 +37,107 @@ Reopen = Callable[[], None]
 
 _session_cores: Final = weakref.WeakSet[Core]()
 """The cores that a redirection for the session has created."""
+_blocks: Final[list[_RedirectedClients | weakref.WeakSet[aio.Client]]] = []
+"""The open blocks, outermost first: each redirection, and the clients that each block of `real_clients` has created."""
+
+
+@contextmanager
+def real_clients() -> Iterator[None]:
+    """Let the clients that are created in a `with` block reach their own endpoints, until the block ends.
+
+    Use it for a proxy, an unreachable address, or a cluster that the kit has not started. Existing clients and
+    OSTRAKA_ENDPOINTS keep pointing at the test cluster. If a fixture with a wider scope yields inside the block, the
+    clients that its tests create are still redirected.
+
+    Example:
+        with real_clients(), ostraka.Client("staging:7401") as staging:
+            ostraka_client.put("flags/search", staging.get("flags/search").value)
+    """
+    created = weakref.WeakSet[aio.Client]()
+    try:
+        with _opened(created):
+            yield
+    finally:
+        for client in list(created):
+            _place(client)
 
 
 @contextmanager
 def redirected(
     endpoints: list[str], named: Iterable[object], exempt: Callable[[], set[str]], *, for_session: bool = False
 ) -> Iterator[Reopen]:
-    """Redirect the `named` clients, and the ambient ones that have none of the `exempt()` endpoints, during a block.
+    """Redirect the `named` clients, and all others that do not use only the `exempt()` endpoints, during a block.
 
     `for_session` means that the block spans several tests.
     """
     with ExitStack() as undo:
-        # The addresses that the application would otherwise use must be recorded before the environment changes.
-        usual_endpoints = {*LOCAL_ENDPOINTS, *environment_endpoints()}
-        test_endpoints = {*endpoints, *exempt()}
-        undo.enter_context(ambient.displacing(usual_endpoints - test_endpoints, replacements=set(endpoints)))
         _redirect_environment(endpoints, undo)
-        clients = _RedirectedClients(endpoints, undo, for_session=for_session)
+        clients = _RedirectedClients(endpoints, exempt, undo, for_session=for_session)
 
-        def add_new_client(client: aio.Client) -> None:
-            # A test that changes OSTRAKA_ENDPOINTS again, and then creates a client, wants it to use the new value.
-            clients.add(client, unless=[*exempt(), *environment_endpoints()])
-
-        # This block ends before `undo` begins, so that no new client is redirected while the others are restored.
-        with ambient.observing(add_new_client):
+        # This block ends before `undo` begins, so that it gets no new client while the others are restored.
+        with _opened(clients):
             for client in named:
-                clients.add(unwrapped(client))
-            for client in list(ambient.clients):
-                clients.add(client, unless=exempt())
+                clients.add(unwrapped(client), is_named=True)
+            for client in list(registry.clients):
+                if not any(isinstance(block, weakref.WeakSet) and client in block for block in _blocks):
+                    clients.add(client)
             yield clients.reopen
+
+
+@contextmanager
+def _opened(block: _RedirectedClients | weakref.WeakSet[aio.Client]) -> Iterator[None]:
+    registry.observers.add(_place)
+    _blocks.append(block)
+    try:
+        yield
+    finally:
+        _blocks[:] = [other for other in _blocks if other is not block]
+
+
+def _place(client: aio.Client) -> None:
+    """Give a new client to the innermost block of `real_clients`, or else to the open redirections."""
+    blocks = _blocks.copy()
+    if blocks and isinstance(blocks[-1], weakref.WeakSet):
+        blocks[-1].add(client)
+        return
+
+    # The client may outlive the inner redirections, so the outer ones take it first, unless it already uses a test
+    # cluster. It would then lose its token.
+    redirections = [block for block in blocks if isinstance(block, _RedirectedClients)]
+    first = max((index for index, each in enumerate(redirections) if each.is_used_by(client)), default=0)
+    for redirection in redirections[first:]:
+        redirection.add(client)
 
 
 class _RedirectedClients:
     """The clients that one redirection has moved to a test cluster. They return when `undo` is closed."""
 
-    def __init__(self, endpoints: list[str], undo: ExitStack, *, for_session: bool) -> None:
+    def __init__(
+        self, endpoints: list[str], exempt: Callable[[], set[str]], undo: ExitStack, *, for_session: bool
+    ) -> None:
         self._endpoints = endpoints
+        self._exempt = exempt
         self._undo = undo
         self._for_session = for_session
         self._clients = weakref.WeakSet[aio.Client]()
 
-    def add(self, client: aio.Client, unless: Iterable[str] = ()) -> None:
-        """Redirect an open client, unless it already uses the test cluster or one of the endpoints `unless`."""
+    def is_used_by(self, client: aio.Client) -> bool:
+        """Return whether all endpoints of a client belong to the test cluster."""
+        return set(self._endpoints).issuperset(core_of(client).options.seeds)
+
+    def add(self, client: aio.Client, *, is_named: bool = False) -> None:
+        """Redirect an open client, unless it already uses the test cluster, or is exempt and not named."""
         core = core_of(client)
         if core.leasing.is_closed:
             return
 
         # A session core that no fixture has used is replaced whatever its endpoints are, so the test gets its own.
-        is_unused_session_core = core in _session_cores and core.caller.is_unused
-        is_elsewhere = {*self._endpoints, *unless}.isdisjoint(core.options.seeds)
-        if is_unused_session_core or is_elsewhere:
+        if core in _session_cores and core.caller.is_unused:
             self._redirect(client)
-        elif not set(self._endpoints).isdisjoint(core.options.seeds):  # The environment has redirected the client.
+        elif self.is_used_by(client):
             core.mark_redirected()
+        elif is_named or not self._exempt().issuperset(core.options.seeds):
+            self._redirect(client)
 
     def reopen(self) -> None:
         """Give the clients that the application has closed new cores, so that the next fixture can start it again."""

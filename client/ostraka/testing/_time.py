@@ -6,17 +6,18 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from ostraka import aio
-from ostraka._client.base import core_of
-from ostraka._leases import keepalive
-from ostraka._shared.recipe_keys import QUEUES
-from ostraka.backup import source
-from ostraka.backup.hold import shard_starts
-from ostraka.recipes.queue import inspection as queue_inspection
-from ostraka.recipes.queue.keys import CLAIM, Keys
+from ostraka._aio.queue import inspection as queue_inspection
+from ostraka._aio.queue.puts import index_puts
+from ostraka._core.leases import keepalive
+from ostraka._core.state.base import core_of
+from ostraka._protocol.queue_keys import CLAIM, Keys
+from ostraka._protocol.recipe_keys import QUEUES
+from ostraka._protocol.values import KeyValue
+from ostraka.backup import _source as source
+from ostraka.backup._hold import shard_starts
 from ostraka.txn import Delete, Put, version
 from ostraka.v1.exchange_pb2 import AgeLeasesRequest, Command
 from ostraka.v1.lease_pb2 import LeaseInfo
-from ostraka.values import KeyValue
 
 OBSERVED_TTL_MS_MAX: Final = 60_000
 """The longest TTL for which the kit waits to see whether another process renews a lease."""
@@ -146,5 +147,8 @@ async def _make_due_earlier(client: aio.Client, keys: Keys, jobs: list[KeyValue]
 
         # The marker of a deduplication key names the job's key, so it must follow the move.
         marker = [Put(keys.marker(entry.key), target)] if entry.key else []
+        index = index_puts(keys, target)
         if target != job.key:
-            await client.txn([version(job.key) == job.version], then=[Delete(job.key), Put(target, job.value), *marker])
+            await client.txn(
+                [version(job.key) == job.version], then=[Delete(job.key), Put(target, job.value), *marker, *index]
+            )

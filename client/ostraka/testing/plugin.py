@@ -12,9 +12,9 @@ import pytest
 
 if TYPE_CHECKING:
     from ostraka import aio
-    from ostraka.sync import Client
+    from ostraka._blocking.client import Client
+    from ostraka.testing._cluster import Cluster
     from ostraka.testing._pool import Pool
-    from ostraka.testing.cluster import Cluster
 
 __all__ = [
     "ostraka_aio_client",
@@ -69,7 +69,7 @@ def _uses_kit(item: pytest.Item) -> bool:
 
 
 def _has_mixin(item: pytest.Item) -> bool:
-    mixin = sys.modules.get("ostraka.testing.mixin")  # If it has not been imported, no test can use it.
+    mixin = sys.modules.get("ostraka.testing._mixin")  # If it has not been imported, no test can use it.
     test_class = getattr(item, "cls", None)
     return mixin is not None and test_class is not None and issubclass(test_class, mixin.ClusterMixin)
 
@@ -79,7 +79,7 @@ def _ostraka_isolation(request: pytest.FixtureRequest, _ostraka_pool_if_used: Po
     """Redirect the application's clients before the other fixtures of a test start, and until they have ended.
 
     - A test that needs `ostraka_cluster` borrows its cluster now.
-    - In any other test, ambient clients use the shared cluster, unless a fixture has changed OSTRAKA_ENDPOINTS.
+    - In any other test, the clients use the shared cluster.
     - Nothing is done if no test of the run uses the kit, or if `ClusterMixin` redirects the clients for this test.
     """
     with ExitStack() as stack:
@@ -104,7 +104,7 @@ def _ostraka_lent_cluster(
 @pytest.fixture(scope="session")
 def ostraka_session_client(_ostraka_pool: Pool) -> Iterator[Client]:
     """An `ostraka.Client` for fixtures of any scope. Each test starts with the keys that such fixtures have written."""
-    from ostraka.sync import Client
+    from ostraka._blocking.client import Client
 
     # Because this fixture depends on `_ostraka_pool`, the environment already points at the pool's shared cluster.
     with Client.from_env() as client:

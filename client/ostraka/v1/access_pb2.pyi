@@ -62,9 +62,9 @@ class _PermissionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Permission
     ADMIN: _Permission.ValueType  # 5
     """Everything, including all other permissions on all keys."""
     PRODUCE: _Permission.ValueType  # 6
-    """Adding jobs with Queue.Put to the queues whose names are in a range. It needs feature level 12. Since 0.5."""
+    """Adding jobs with Queue.Put to the queues whose names are in a range."""
     BACKUP: _Permission.ValueType  # 7
-    """Taking backups. It includes READ on all keys, and MONITOR. It needs feature level 12. Since 0.5."""
+    """Taking backups. It includes READ on all keys, and MONITOR."""
 
 class Permission(_Permission, metaclass=_PermissionEnumTypeWrapper): ...
 
@@ -80,9 +80,9 @@ MONITOR: Permission.ValueType  # 4
 ADMIN: Permission.ValueType  # 5
 """Everything, including all other permissions on all keys."""
 PRODUCE: Permission.ValueType  # 6
-"""Adding jobs with Queue.Put to the queues whose names are in a range. It needs feature level 12. Since 0.5."""
+"""Adding jobs with Queue.Put to the queues whose names are in a range."""
 BACKUP: Permission.ValueType  # 7
-"""Taking backups. It includes READ on all keys, and MONITOR. It needs feature level 12. Since 0.5."""
+"""Taking backups. It includes READ on all keys, and MONITOR."""
 Global___Permission: _TypeAlias = Permission  # noqa: Y015
 
 @_typing.final
@@ -201,7 +201,7 @@ class Password(_message.Message):
     hash: _builtins.bytes
     """The SHA-256 hash of the login token, which scrypt derives from the password and the salt."""
     n: _builtins.int
-    """The parameters of scrypt, from feature level 12 on. If they are 0, N is 16384, r is 8 and p is 1."""
+    """The parameters of scrypt. If they are 0, N is 16384, r is 8 and p is 1."""
     r: _builtins.int
     p: _builtins.int
     def __init__(

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AccessStub(object):
-    """Manages users, roles and tokens. It needs feature level 10.
+    """Manages users, roles and tokens.
 
     A caller of any service is identified by the request metadata `authorization: Bearer TOKEN`, or else by a name in its
     client certificate. Access control is off until the mode is changed.
@@ -61,7 +61,7 @@ class AccessStub(object):
 
 
 class AccessServicer(object):
-    """Manages users, roles and tokens. It needs feature level 10.
+    """Manages users, roles and tokens.
 
     A caller of any service is identified by the request metadata `authorization: Bearer TOKEN`, or else by a name in its
     client certificate. Access control is off until the mode is changed.
@@ -127,7 +127,7 @@ def add_AccessServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Access(object):
-    """Manages users, roles and tokens. It needs feature level 10.
+    """Manages users, roles and tokens.
 
     A caller of any service is identified by the request metadata `authorization: Bearer TOKEN`, or else by a name in its
     client certificate. Access control is off until the mode is changed.

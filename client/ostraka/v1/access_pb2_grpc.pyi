@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class AccessStub:
-    """Manages users, roles and tokens. It needs feature level 10.
+    """Manages users, roles and tokens.
 
     A caller of any service is identified by the request metadata `authorization: Bearer TOKEN`, or else by a name in its
     client certificate. Access control is off until the mode is changed.
@@ -48,7 +48,7 @@ class AccessStub:
 
 @_typing.type_check_only
 class AccessAsyncStub(AccessStub):
-    """Manages users, roles and tokens. It needs feature level 10.
+    """Manages users, roles and tokens.
 
     A caller of any service is identified by the request metadata `authorization: Bearer TOKEN`, or else by a name in its
     client certificate. Access control is off until the mode is changed.
@@ -65,7 +65,7 @@ class AccessAsyncStub(AccessStub):
     """Explains whether a user may make a request, without executing it. Explaining another user's request needs ADMIN."""
 
 class AccessServicer(metaclass=_abc_1.ABCMeta):
-    """Manages users, roles and tokens. It needs feature level 10.
+    """Manages users, roles and tokens.
 
     A caller of any service is identified by the request metadata `authorization: Bearer TOKEN`, or else by a name in its
     client certificate. Access control is off until the mode is changed.

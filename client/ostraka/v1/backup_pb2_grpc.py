@@ -30,7 +30,7 @@ class BackupStub(object):
 
     The requests that concern one shard are commands of the Exchange service: HoldRequest, DescribeShardRequest and
     ExportLeasesRequest. A client visits every shard by starting with a `key` of one zero byte and continuing with the
-    `end` of each response. These commands, Describe and Record need feature level 10.
+    `end` of each response.
     """
 
     def __init__(self, channel):
@@ -76,7 +76,7 @@ class BackupServicer(object):
 
     The requests that concern one shard are commands of the Exchange service: HoldRequest, DescribeShardRequest and
     ExportLeasesRequest. A client visits every shard by starting with a `key` of one zero byte and continuing with the
-    `end` of each response. These commands, Describe and Record need feature level 10.
+    `end` of each response.
     """
 
     def Describe(self, request, context):
@@ -117,7 +117,7 @@ class BackupServicer(object):
 
     def ReadReplicaStorage(self, request, context):
         """Reads one replica on the node that receives the request in storage order, which is faster for a large shard. The
-        caller must verify the result with a row sum; the SDK's `backup/export.py` has the rules. It needs feature level 13.
+        caller must verify the result with a row sum; the SDK's `backup/_export.py` has the rules.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -169,7 +169,7 @@ class Backup(object):
 
     The requests that concern one shard are commands of the Exchange service: HoldRequest, DescribeShardRequest and
     ExportLeasesRequest. A client visits every shard by starting with a `key` of one zero byte and continuing with the
-    `end` of each response. These commands, Describe and Record need feature level 10.
+    `end` of each response.
     """
 
     @staticmethod

@@ -31,7 +31,7 @@ class BackupStub:
 
     The requests that concern one shard are commands of the Exchange service: HoldRequest, DescribeShardRequest and
     ExportLeasesRequest. A client visits every shard by starting with a `key` of one zero byte and continuing with the
-    `end` of each response. These commands, Describe and Record need feature level 10.
+    `end` of each response.
     """
 
     @_typing.overload
@@ -52,7 +52,7 @@ class BackupStub:
     """Returns a page of the leases of one replica on the node that receives the request. It needs no quorum."""
     ReadReplicaStorage: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ReadReplicaStorageRequest, _backup_pb2.ReadReplicaStorageResponse]
     """Reads one replica on the node that receives the request in storage order, which is faster for a large shard. The
-    caller must verify the result with a row sum; the SDK's `backup/export.py` has the rules. It needs feature level 13.
+    caller must verify the result with a row sum; the SDK's `backup/_export.py` has the rules.
     """
 
 @_typing.type_check_only
@@ -61,7 +61,7 @@ class BackupAsyncStub(BackupStub):
 
     The requests that concern one shard are commands of the Exchange service: HoldRequest, DescribeShardRequest and
     ExportLeasesRequest. A client visits every shard by starting with a `key` of one zero byte and continuing with the
-    `end` of each response. These commands, Describe and Record need feature level 10.
+    `end` of each response.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -79,7 +79,7 @@ class BackupAsyncStub(BackupStub):
     """Returns a page of the leases of one replica on the node that receives the request. It needs no quorum."""
     ReadReplicaStorage: _aio.UnaryUnaryMultiCallable[_backup_pb2.ReadReplicaStorageRequest, _backup_pb2.ReadReplicaStorageResponse]  # type: ignore[assignment]
     """Reads one replica on the node that receives the request in storage order, which is faster for a large shard. The
-    caller must verify the result with a row sum; the SDK's `backup/export.py` has the rules. It needs feature level 13.
+    caller must verify the result with a row sum; the SDK's `backup/_export.py` has the rules.
     """
 
 class BackupServicer(metaclass=_abc_1.ABCMeta):
@@ -87,7 +87,7 @@ class BackupServicer(metaclass=_abc_1.ABCMeta):
 
     The requests that concern one shard are commands of the Exchange service: HoldRequest, DescribeShardRequest and
     ExportLeasesRequest. A client visits every shard by starting with a `key` of one zero byte and continuing with the
-    `end` of each response. These commands, Describe and Record need feature level 10.
+    `end` of each response.
     """
 
     @_abc_1.abstractmethod
@@ -139,7 +139,7 @@ class BackupServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.ReadReplicaStorageResponse, _abc.Awaitable[_backup_pb2.ReadReplicaStorageResponse]]:
         """Reads one replica on the node that receives the request in storage order, which is faster for a large shard. The
-        caller must verify the result with a row sum; the SDK's `backup/export.py` has the rules. It needs feature level 13.
+        caller must verify the result with a row sum; the SDK's `backup/_export.py` has the rules.
         """
 
 def add_BackupServicer_to_server(servicer: BackupServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

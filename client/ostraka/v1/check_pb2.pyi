@@ -54,11 +54,11 @@ class HashRangeRequest(_message.Message):
     """Set by a node that forwards the request, so that it is not forwarded again."""
     by_checksums: _builtins.bool
     """If true, each value is replaced by its CRC-32, as 4 big-endian bytes, before its row is hashed. That is much faster,
-    because the node reads no stored value. A node before 0.5 ignores this field, so check the one in the response.
+    because the node reads no stored value.
     """
     by_sums: _builtins.bool
     """If true, the hash is the row sum, which is weaker but much faster still, and `by_checksums` has no effect. The SDK's
-    `_shared/row_sum.py` defines it. A node before 0.6 ignores this field, so check the one in the response.
+    `_protocol/row_sum.py` defines it.
     """
     def __init__(
         self,
@@ -116,7 +116,7 @@ class HashRangeResponse(_message.Message):
     epoch: _builtins.int
     unconfirmed_copy: _builtins.bool
     """True if the replica came from a snapshot, and has not been compared with the other voters since. Its rows are then
-    no independent evidence. Nodes before 0.4 never set it.
+    no independent evidence.
     """
     by_checksums: _builtins.bool
     """True if the hash covers the checksums of the values instead of the values."""
@@ -194,7 +194,7 @@ class ScrubReplicaResponse(_message.Message):
     class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ScrubReplicaResponse._State.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
         UNABLE: ScrubReplicaResponse._State.ValueType  # 0
-        """The node has no usable store of the shard, or that store is below feature level 13 or is being converted. This is
+        """The node has no usable store of the shard, or that store has not been converted yet. This is
         also the state while a replica is rebuilt because the scrub has found damage.
         """
         RUNNING: ScrubReplicaResponse._State.ValueType  # 1
@@ -204,7 +204,7 @@ class ScrubReplicaResponse(_message.Message):
 
     class State(_State, metaclass=_StateEnumTypeWrapper): ...
     UNABLE: ScrubReplicaResponse.State.ValueType  # 0
-    """The node has no usable store of the shard, or that store is below feature level 13 or is being converted. This is
+    """The node has no usable store of the shard, or that store has not been converted yet. This is
     also the state while a replica is rebuilt because the scrub has found damage.
     """
     RUNNING: ScrubReplicaResponse.State.ValueType  # 1
@@ -250,9 +250,7 @@ class CompareRangeRequest(_message.Message):
     forwarded: _builtins.bool
     """Set by a node that forwards the request, so that it is not forwarded again."""
     by_checksums: _builtins.bool
-    """If true, the replicas compare the checksums of their values, and do not verify the values against them. This is
-    ignored below feature level 12.
-    """
+    """If true, the replicas compare the checksums of their values, and do not verify the values against them."""
     def __init__(
         self,
         *,

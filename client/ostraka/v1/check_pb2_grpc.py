@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class CheckStub(object):
-    """Hashes and compares the rows that replicas store. It requires feature level 10. Any node accepts these RPCs, and
+    """Hashes and compares the rows that replicas store. Any node accepts these RPCs, and
     forwards them if necessary. They return no values, but their ranges begin and end at stored keys.
     """
 
@@ -54,7 +54,7 @@ class CheckStub(object):
 
 
 class CheckServicer(object):
-    """Hashes and compares the rows that replicas store. It requires feature level 10. Any node accepts these RPCs, and
+    """Hashes and compares the rows that replicas store. Any node accepts these RPCs, and
     forwards them if necessary. They return no values, but their ranges begin and end at stored keys.
     """
 
@@ -75,7 +75,7 @@ class CheckServicer(object):
 
     def ScrubReplica(self, request, context):
         """Verifies the values of one replica against their checksums, in the order in which they are stored. Together
-        with a comparison by checksums, this replaces the slower comparison of the values. Since 0.6.
+        with a comparison by checksums, this replaces the slower comparison of the values.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -108,7 +108,7 @@ def add_CheckServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Check(object):
-    """Hashes and compares the rows that replicas store. It requires feature level 10. Any node accepts these RPCs, and
+    """Hashes and compares the rows that replicas store. Any node accepts these RPCs, and
     forwards them if necessary. They return no values, but their ranges begin and end at stored keys.
     """
 

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class CheckStub:
-    """Hashes and compares the rows that replicas store. It requires feature level 10. Any node accepts these RPCs, and
+    """Hashes and compares the rows that replicas store. Any node accepts these RPCs, and
     forwards them if necessary. They return no values, but their ranges begin and end at stored keys.
     """
 
@@ -43,12 +43,12 @@ class CheckStub:
     """
     ScrubReplica: _grpc.UnaryUnaryMultiCallable[_check_pb2.ScrubReplicaRequest, _check_pb2.ScrubReplicaResponse]
     """Verifies the values of one replica against their checksums, in the order in which they are stored. Together
-    with a comparison by checksums, this replaces the slower comparison of the values. Since 0.6.
+    with a comparison by checksums, this replaces the slower comparison of the values.
     """
 
 @_typing.type_check_only
 class CheckAsyncStub(CheckStub):
-    """Hashes and compares the rows that replicas store. It requires feature level 10. Any node accepts these RPCs, and
+    """Hashes and compares the rows that replicas store. Any node accepts these RPCs, and
     forwards them if necessary. They return no values, but their ranges begin and end at stored keys.
     """
 
@@ -61,11 +61,11 @@ class CheckAsyncStub(CheckStub):
     """
     ScrubReplica: _aio.UnaryUnaryMultiCallable[_check_pb2.ScrubReplicaRequest, _check_pb2.ScrubReplicaResponse]  # type: ignore[assignment]
     """Verifies the values of one replica against their checksums, in the order in which they are stored. Together
-    with a comparison by checksums, this replaces the slower comparison of the values. Since 0.6.
+    with a comparison by checksums, this replaces the slower comparison of the values.
     """
 
 class CheckServicer(metaclass=_abc_1.ABCMeta):
-    """Hashes and compares the rows that replicas store. It requires feature level 10. Any node accepts these RPCs, and
+    """Hashes and compares the rows that replicas store. Any node accepts these RPCs, and
     forwards them if necessary. They return no values, but their ranges begin and end at stored keys.
     """
 
@@ -94,7 +94,7 @@ class CheckServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_check_pb2.ScrubReplicaResponse, _abc.Awaitable[_check_pb2.ScrubReplicaResponse]]:
         """Verifies the values of one replica against their checksums, in the order in which they are stored. Together
-        with a comparison by checksums, this replaces the slower comparison of the values. Since 0.6.
+        with a comparison by checksums, this replaces the slower comparison of the values.
         """
 
 def add_CheckServicer_to_server(servicer: CheckServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -112,7 +112,7 @@ class StatusResponse(_message.Message):
     ready: _builtins.bool
     """True if the node is ready to serve requests, as in /readyz."""
     feature_level: _builtins.int
-    """The highest feature level that the node supports. 0 means level 4."""
+    """The highest feature level that the node supports."""
     declines_shards: _builtins.bool
     """True if automatic leader placement skips this node, because it is drained, its disk is full or slow, or a
     leadership was recently moved away from it manually.
@@ -120,9 +120,9 @@ class StatusResponse(_message.Message):
     trusts_any_name: _builtins.bool
     """True if the node uses TLS without the setting `tls.node_names`, so that any certificate of its CA counts as a node."""
     certificate_expires_ms: _builtins.int
-    """When the node's certificate expires, in milliseconds since the Unix epoch, or 0 without TLS. Available since 0.4."""
+    """When the node's certificate expires, in milliseconds since the Unix epoch, or 0 without TLS."""
     cluster_name: _builtins.str
-    """The setting `cluster`. Available since 0.5."""
+    """The setting `cluster`."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -141,21 +141,21 @@ class StatusResponse(_message.Message):
 
     @_builtins.property
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
-        """What this node has found wrong with itself or with the cluster. Available since 0.4."""
+        """What this node has found wrong with itself or with the cluster."""
 
     @_builtins.property
     def contended_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContendedKey]:
         """The 20 keys with the most conflicts in the shards that this node leads. With access control, only an admin gets
-        them. Available since 0.5.
+        them.
         """
 
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___LinkStatus]:
-        """The links from this node to all other nodes. Available since 0.6."""
+        """The links from this node to all other nodes."""
 
     @_builtins.property
     def unready_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Why the node is not ready: the main reasons of /readyz, without their remedies. Available since 0.9."""
+        """Why the node is not ready: the main reasons of /readyz, without their remedies."""
 
     def __init__(
         self,
@@ -460,7 +460,7 @@ class ReplicaStatus(_message.Message):
     state_digest: _builtins.bytes
     """A hash of all applied changes. It is equal on all replicas with the same `applied_slot`."""
     feature_level: _builtins.int
-    """The group's feature level. 0 means level 4."""
+    """The group's feature level."""
     keys: _builtins.int
     """The number of keys at the last checkpoint."""
     bytes: _builtins.int
@@ -478,21 +478,21 @@ class ReplicaStatus(_message.Message):
     restoring: _builtins.str
     """Names the backup while the shard is closed for a restore, and is empty otherwise."""
     unconverted_keys: _builtins.int
-    """The number of keys that the store has yet to convert to a new layout after an upgrade. Since 0.4."""
+    """The number of keys that the store has yet to convert to a new layout after an upgrade."""
     conversion_waits_for: _builtins.str
-    """The reason why that conversion makes no progress, or empty if it does. Since 0.4."""
+    """The reason why that conversion makes no progress, or empty if it does."""
     recounting: _builtins.bool
-    """True while `keys` is wrong, because the store is being divided after a split. Since 0.4."""
+    """True while `keys` is wrong, because the store is being divided after a split."""
     split_waits_for: _builtins.str
     """On the leader, the reason why the shard has not been split although it exceeds a threshold or contains a configured
-    boundary. It is empty otherwise. Since 0.5.
+    boundary. It is empty otherwise.
     """
     history_bytes: _builtins.int
-    """An estimate of the part of `bytes` that replaced and deleted versions take. Since 0.5."""
+    """An estimate of the part of `bytes` that replaced and deleted versions take."""
     last_leader_node: _builtins.str
     """While a voter knows no leader, the node that led until less than an election timeout ago. For a new shard, that is
     the leader of the shard from which it was split. It lets a health check tolerate a planned change of the leader, and
-    must not be used for routing. Since 0.8.
+    must not be used for routing.
     """
     @_builtins.property
     def upgrade_waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -578,12 +578,17 @@ Global___DigestMismatch: _TypeAlias = DigestMismatch  # noqa: Y015
 class MembersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    WITH_ORIGIN_FIELD_NUMBER: _builtins.int
+    with_origin: _builtins.bool
+    """Requests `restored_from`, which needs a read from the first shard."""
     def __init__(
         self,
+        *,
+        with_origin: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["with_origin", b"with_origin"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -596,10 +601,13 @@ class MembersResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     UNIX_MS_FIELD_NUMBER: _builtins.int
+    RESTORED_FROM_FIELD_NUMBER: _builtins.int
     unix_ms: _builtins.int
     """The cluster's time in milliseconds since the Unix epoch, which is the median of the nodes' wall clocks. It is 0
-    while the node cannot confirm it with other nodes. It is absent before 0.4.
+    while the node cannot confirm it with other nodes.
     """
+    restored_from: _builtins.int
+    """The id of the cluster whose backup was restored into this one, or 0 unless such a restore has finished."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -610,10 +618,11 @@ class MembersResponse(_message.Message):
         header: _common_pb2.ResponseHeader | None = ...,
         members: _abc.Iterable[Global___Member] | None = ...,
         unix_ms: _builtins.int | None = ...,
+        restored_from: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unix_ms", b"_unix_ms", "header", b"header", "unix_ms", b"unix_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unix_ms", b"_unix_ms", "header", b"header", "members", b"members", "unix_ms", b"unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unix_ms", b"_unix_ms", "header", b"header", "members", b"members", "restored_from", b"restored_from", "unix_ms", b"unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unix_ms: _TypeAlias = _typing.Literal["unix_ms"]  # noqa: Y015
     _WhichOneofArgType__unix_ms: _TypeAlias = _typing.Literal["_unix_ms", b"_unix_ms"]  # noqa: Y015
@@ -755,9 +764,7 @@ class Shard(_message.Message):
     leader_address: _builtins.str
     """The leader's advertised client address."""
     feature_level: _builtins.int
-    """A feature level that the shard has reached. It is 0 if the responding node knows of none, or runs a
-    release of feature level 9 or lower.
-    """
+    """A feature level that the shard has reached. It is 0 if the responding node knows of none."""
     @_builtins.property
     def replica_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that vote in the shard's group and serve its reads."""
@@ -966,9 +973,7 @@ class FinishUpgradeRequest(_message.Message):
     WITHOUT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def without(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Nodes that are permanently down, and that the upgrade must not wait for. A node of feature level 9 or lower ignores
-        this field, and then rejects the request because those nodes are not connected.
-        """
+        """Nodes that are permanently down, and that the upgrade must not wait for."""
 
     def __init__(
         self,
@@ -1038,7 +1043,7 @@ class NodesResponse(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     LEADER_ZONES_FIELD_NUMBER: _builtins.int
     version: _builtins.int
-    """The version of the node directory that the responding node knows. It is 0 below feature level 10."""
+    """The version of the node directory that the responding node knows. It is 0 until one is stored."""
     replication_factor: _builtins.int
     """The number of voters that a shard has if there are enough nodes."""
     groups: _builtins.int
@@ -1134,9 +1139,7 @@ class ShardPlacement(_message.Message):
 
     @_builtins.property
     def avoided_leaders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """One explanation for each voter that is avoided as the shard's leader, because it is slow or distant. Releases
-        before 0.7 send none.
-        """
+        """One explanation for each voter that is avoided as the shard's leader, because it is slow or distant."""
 
     def __init__(
         self,

@@ -141,7 +141,7 @@ class ClusterServicer(object):
     def Init(self, request, context):
         """Forms a new cluster of the nodes in the setting `members`, which wait for this call if they also have `join`. It
         returns once the cluster is formed, and fails if only some of these nodes belong to a cluster. Repeating it changes
-        nothing. Available since 0.4.
+        nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -201,7 +201,7 @@ class ClusterServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Events(self, request, context):
-        """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum. Available since 0.4.
+        """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -209,17 +209,17 @@ class ClusterServicer(object):
 
     def Top(self, request, context):
         """Ranks the users, addresses, prefixes and keys by their recent load on all nodes. It needs no quorum. With access
-        control, only an admin gets the rows of other users. Available since 0.5.
+        control, only an admin gets the rows of other users.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddNode(self, request, context):
-        """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+        """Each of the remaining RPCs records a change and returns, and the cluster then carries it out.
         Follow it with Nodes. Repeating a request changes nothing.
 
-        Admits a pending node, which is one that was started with `join`.
+        Admits a pending node, which is one that has no data yet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -261,7 +261,7 @@ class ClusterServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PreferLeaders(self, request, context):
-        """Sets the zones in which the shards should have their leaders. It needs a cluster that is upgraded to 0.6 or later.
+        """Sets the zones in which the shards should have their leaders.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,7 +38,7 @@ class ClusterStub:
     Init: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.InitRequest, _cluster_pb2.InitResponse]
     """Forms a new cluster of the nodes in the setting `members`, which wait for this call if they also have `join`. It
     returns once the cluster is formed, and fails if only some of these nodes belong to a cluster. Repeating it changes
-    nothing. Available since 0.4.
+    nothing.
     """
     Status: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.StatusRequest, _cluster_pb2.StatusResponse]
     """Returns the status of the node and of each of its replicas."""
@@ -62,16 +62,16 @@ class ClusterStub:
     moves that are running or planned.
     """
     Events: _grpc.UnaryUnaryMultiCallable[_events_pb2.EventsRequest, _events_pb2.EventsResponse]
-    """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum. Available since 0.4."""
+    """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum."""
     Top: _grpc.UnaryUnaryMultiCallable[_top_pb2.TopRequest, _top_pb2.TopResponse]
     """Ranks the users, addresses, prefixes and keys by their recent load on all nodes. It needs no quorum. With access
-    control, only an admin gets the rows of other users. Available since 0.5.
+    control, only an admin gets the rows of other users.
     """
     AddNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.ChangeResponse]
-    """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+    """Each of the remaining RPCs records a change and returns, and the cluster then carries it out.
     Follow it with Nodes. Repeating a request changes nothing.
 
-    Admits a pending node, which is one that was started with `join`.
+    Admits a pending node, which is one that has no data yet.
     """
     ReplaceNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceNodeRequest, _cluster_pb2.ChangeResponse]
     """Admits a pending node, moves the votes of an existing node to it, and removes the existing node."""
@@ -84,7 +84,7 @@ class ClusterStub:
     ConfigurePlacement: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ConfigurePlacementRequest, _cluster_pb2.ChangeResponse]
     """Sets the replication factor, and pauses or resumes automatic placement."""
     PreferLeaders: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.PreferLeadersRequest, _cluster_pb2.ChangeResponse]
-    """Sets the zones in which the shards should have their leaders. It needs a cluster that is upgraded to 0.6 or later."""
+    """Sets the zones in which the shards should have their leaders."""
     EnableEtcd: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.EnableEtcdRequest, _cluster_pb2.EtcdStatusResponse]
     """Enables etcd's API on a key prefix: splits at both ends of the prefix, pins that shard so that it is never split,
     and stores the prefix. It returns once that is done, and the connected nodes have the prefix. If it fails, repeat
@@ -101,7 +101,7 @@ class ClusterAsyncStub(ClusterStub):
     Init: _aio.UnaryUnaryMultiCallable[_cluster_pb2.InitRequest, _cluster_pb2.InitResponse]  # type: ignore[assignment]
     """Forms a new cluster of the nodes in the setting `members`, which wait for this call if they also have `join`. It
     returns once the cluster is formed, and fails if only some of these nodes belong to a cluster. Repeating it changes
-    nothing. Available since 0.4.
+    nothing.
     """
     Status: _aio.UnaryUnaryMultiCallable[_cluster_pb2.StatusRequest, _cluster_pb2.StatusResponse]  # type: ignore[assignment]
     """Returns the status of the node and of each of its replicas."""
@@ -125,16 +125,16 @@ class ClusterAsyncStub(ClusterStub):
     moves that are running or planned.
     """
     Events: _aio.UnaryUnaryMultiCallable[_events_pb2.EventsRequest, _events_pb2.EventsResponse]  # type: ignore[assignment]
-    """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum. Available since 0.4."""
+    """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum."""
     Top: _aio.UnaryUnaryMultiCallable[_top_pb2.TopRequest, _top_pb2.TopResponse]  # type: ignore[assignment]
     """Ranks the users, addresses, prefixes and keys by their recent load on all nodes. It needs no quorum. With access
-    control, only an admin gets the rows of other users. Available since 0.5.
+    control, only an admin gets the rows of other users.
     """
     AddNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
-    """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+    """Each of the remaining RPCs records a change and returns, and the cluster then carries it out.
     Follow it with Nodes. Repeating a request changes nothing.
 
-    Admits a pending node, which is one that was started with `join`.
+    Admits a pending node, which is one that has no data yet.
     """
     ReplaceNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceNodeRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
     """Admits a pending node, moves the votes of an existing node to it, and removes the existing node."""
@@ -147,7 +147,7 @@ class ClusterAsyncStub(ClusterStub):
     ConfigurePlacement: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ConfigurePlacementRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
     """Sets the replication factor, and pauses or resumes automatic placement."""
     PreferLeaders: _aio.UnaryUnaryMultiCallable[_cluster_pb2.PreferLeadersRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
-    """Sets the zones in which the shards should have their leaders. It needs a cluster that is upgraded to 0.6 or later."""
+    """Sets the zones in which the shards should have their leaders."""
     EnableEtcd: _aio.UnaryUnaryMultiCallable[_cluster_pb2.EnableEtcdRequest, _cluster_pb2.EtcdStatusResponse]  # type: ignore[assignment]
     """Enables etcd's API on a key prefix: splits at both ends of the prefix, pins that shard so that it is never split,
     and stores the prefix. It returns once that is done, and the connected nodes have the prefix. If it fails, repeat
@@ -167,7 +167,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_cluster_pb2.InitResponse, _abc.Awaitable[_cluster_pb2.InitResponse]]:
         """Forms a new cluster of the nodes in the setting `members`, which wait for this call if they also have `join`. It
         returns once the cluster is formed, and fails if only some of these nodes belong to a cluster. Repeating it changes
-        nothing. Available since 0.4.
+        nothing.
         """
 
     @_abc_1.abstractmethod
@@ -239,7 +239,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _events_pb2.EventsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_events_pb2.EventsResponse, _abc.Awaitable[_events_pb2.EventsResponse]]:
-        """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum. Available since 0.4."""
+        """Returns a page of the cluster's event log, from the node's own replica. It needs no quorum."""
 
     @_abc_1.abstractmethod
     def Top(
@@ -248,7 +248,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_top_pb2.TopResponse, _abc.Awaitable[_top_pb2.TopResponse]]:
         """Ranks the users, addresses, prefixes and keys by their recent load on all nodes. It needs no quorum. With access
-        control, only an admin gets the rows of other users. Available since 0.5.
+        control, only an admin gets the rows of other users.
         """
 
     @_abc_1.abstractmethod
@@ -257,10 +257,10 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.AddNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
-        """The remaining RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+        """Each of the remaining RPCs records a change and returns, and the cluster then carries it out.
         Follow it with Nodes. Repeating a request changes nothing.
 
-        Admits a pending node, which is one that was started with `join`.
+        Admits a pending node, which is one that has no data yet.
         """
 
     @_abc_1.abstractmethod
@@ -309,7 +309,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.PreferLeadersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
-        """Sets the zones in which the shards should have their leaders. It needs a cluster that is upgraded to 0.6 or later."""
+        """Sets the zones in which the shards should have their leaders."""
 
     @_abc_1.abstractmethod
     def EnableEtcd(

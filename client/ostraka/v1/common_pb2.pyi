@@ -107,13 +107,13 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     LEASE_EXISTS: _Reason.ValueType  # 26
     """A `create_lease` command named an id that is in use. Nothing was changed."""
     QUOTA_EXCEEDED: _Reason.ValueType  # 27
-    """The write would add data to a prefix that has reached its quota, which the message names. Do not retry. Since 0.4."""
+    """The write would add data to a prefix that has reached its quota, which the message names. Do not retry."""
     RESERVED: _Reason.ValueType  # 28
     """The transaction sets `reservation`, and would write a key that another transaction has reserved. Reserve its keys,
-    and run it again. If an earlier attempt of the same write is in doubt, resend it without that field. Since 0.5.
+    and run it again. If an earlier attempt of the same write is in doubt, resend it without that field.
     """
     OUT_OF_BOUNDS: _Reason.ValueType  # 29
-    """An increment would end below its `min` or above its `max`. Nothing was changed. See `key` and `number`. Since 0.7."""
+    """An increment would end below its `min` or above its `max`. Nothing was changed. See `key` and `number`."""
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper):
     """The cause of an error."""
@@ -172,13 +172,13 @@ NO_SUCH_KEY: Reason.ValueType  # 25
 LEASE_EXISTS: Reason.ValueType  # 26
 """A `create_lease` command named an id that is in use. Nothing was changed."""
 QUOTA_EXCEEDED: Reason.ValueType  # 27
-"""The write would add data to a prefix that has reached its quota, which the message names. Do not retry. Since 0.4."""
+"""The write would add data to a prefix that has reached its quota, which the message names. Do not retry."""
 RESERVED: Reason.ValueType  # 28
 """The transaction sets `reservation`, and would write a key that another transaction has reserved. Reserve its keys,
-and run it again. If an earlier attempt of the same write is in doubt, resend it without that field. Since 0.5.
+and run it again. If an earlier attempt of the same write is in doubt, resend it without that field.
 """
 OUT_OF_BOUNDS: Reason.ValueType  # 29
-"""An increment would end below its `min` or above its `max`. Nothing was changed. See `key` and `number`. Since 0.7."""
+"""An increment would end below its `min` or above its `max`. Nothing was changed. See `key` and `number`."""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final
@@ -192,6 +192,7 @@ class ResponseHeader(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     BALLOT_ROUND_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     """The cluster id, which is generated when the cluster is formed."""
     shard: _builtins.int
@@ -202,6 +203,10 @@ class ResponseHeader(_message.Message):
     """The round of the Paxos ballot under which the node responded. It increases with each election."""
     revision: _builtins.int
     """The shard's revision at the time of the response."""
+    time: _builtins.int
+    """A logical time that covers everything that the request has read or written. See Command.seen_time. It is 0 in a
+    cluster with one shard, and below feature level 17.
+    """
     def __init__(
         self,
         *,
@@ -210,10 +215,11 @@ class ResponseHeader(_message.Message):
         node: _builtins.str = ...,
         ballot_round: _builtins.int = ...,
         revision: _builtins.int = ...,
+        time: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballot_round", b"ballot_round", "cluster", b"cluster", "node", b"node", "revision", b"revision", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballot_round", b"ballot_round", "cluster", b"cluster", "node", b"node", "revision", b"revision", "shard", b"shard", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -233,19 +239,25 @@ class Position(_message.Message):
 
         START_FIELD_NUMBER: _builtins.int
         REVISION_FIELD_NUMBER: _builtins.int
+        SAME_SHARD_FIELD_NUMBER: _builtins.int
         start: _builtins.bytes
         """The first key of this part. The part extends to the start of the next one."""
         revision: _builtins.int
         """The revision at which the keys of this part are read."""
+        same_shard: _builtins.bool
+        """True if this part is in the same shard as the previous one. A snapshot has such parts for the keys of a
+        cross-shard transaction that the shard has applied after later writes.
+        """
         def __init__(
             self,
             *,
             start: _builtins.bytes = ...,
             revision: _builtins.int = ...,
+            same_shard: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "start", b"start"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "same_shard", b"same_shard", "start", b"start"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -255,7 +267,7 @@ class Position(_message.Message):
     end: _builtins.bytes
     """The exclusive end of the last part. Empty means the end of the key space."""
     cluster: _builtins.int
-    """The id of the cluster whose revisions these are, or 0 if it is unknown. Since 0.4, the KV and Watch services set
+    """The id of the cluster whose revisions these are, or 0 if it is unknown. The KV and Watch services set
     it, and reject a position of another cluster with COMPACTED. Exchange leaves both to the client.
     """
     @_builtins.property
@@ -298,9 +310,7 @@ class KeyValue(_message.Message):
     version: _builtins.int
     """The number of puts since the key was created. A new key has version 1."""
     lease: _builtins.int
-    """The id of the lease that the key is attached to, or 0. Below feature level 10, it is also 0 in the results of
-    writes, and for a version that is replaced or deleted.
-    """
+    """The id of the lease that the key is attached to, or 0."""
     def __init__(
         self,
         *,
@@ -341,6 +351,7 @@ class ErrorDetail(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     IS_USER_LIMIT_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
     reason: Global___Reason.ValueType
     surely_not_done: _builtins.bool
     """If true, this attempt was definitely not applied and never will be. If false, a write may have been applied."""
@@ -366,13 +377,15 @@ class ErrorDetail(_message.Message):
     key: _builtins.bytes
     """For RESERVED, a key that the transaction would write, unless a whole batch was rejected. For the DEADLINE of a
     request to reserve keys, the key for which it was waiting. For the DEADLINE of a split that is still being prepared,
-    which also has `retry_after_ms`, the key with which to repeat it, if one has been chosen. Since 0.5.
+    which also has `retry_after_ms`, the key with which to repeat it, if one has been chosen.
     For OUT_OF_BOUNDS, the counter's key.
     """
     is_user_limit: _builtins.bool
-    """For OVERLOADED, whether the user has reached a limit of its own. The node itself may be idle. Since 0.5."""
+    """For OVERLOADED, whether the user has reached a limit of its own. The node itself may be idle."""
     number: _builtins.int
-    """For OUT_OF_BOUNDS, the counter's current value, which is 0 if its key does not exist. Since 0.7."""
+    """For OUT_OF_BOUNDS, the counter's current value, which is 0 if its key does not exist."""
+    cluster: _builtins.int
+    """With the status UNAUTHENTICATED, the id of the cluster that does not know the caller, or 0."""
     def __init__(
         self,
         *,
@@ -390,10 +403,11 @@ class ErrorDetail(_message.Message):
         key: _builtins.bytes = ...,
         is_user_limit: _builtins.bool = ...,
         number: _builtins.int = ...,
+        cluster: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "is_user_limit", b"is_user_limit", "key", b"key", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "number", b"number", "original_message", b"original_message", "original_status", b"original_status", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "compact_revision", b"compact_revision", "is_user_limit", b"is_user_limit", "key", b"key", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "number", b"number", "original_message", b"original_message", "original_status", b"original_status", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,6 +16,7 @@ from ostraka.v1 import lock_pb2 as _lock_pb2
 from ostraka.v1 import reservation_pb2 as _reservation_pb2
 from ostraka.v1 import restore_pb2 as _restore_pb2
 from ostraka.v1 import session_pb2 as _session_pb2
+from ostraka.v1 import snapshot_pb2 as _snapshot_pb2
 from ostraka.v1 import transaction_pb2 as _transaction_pb2
 from ostraka.v1 import watch_pb2 as _watch_pb2
 import builtins as _builtins
@@ -76,7 +77,7 @@ class Call(_message.Message):
     """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
     elsewhere: _builtins.bool
     """The caller can try another node. A node that knows no leader then returns NO_LEADER after a short wait instead of holding
-    the call until its deadline. Nodes of feature level 9 do so only for reads, and older nodes never do.
+    the call until its deadline.
     """
     @_builtins.property
     def command(self) -> Global___Command: ...
@@ -108,6 +109,7 @@ class Command(_message.Message):
     ATTEMPT_FIELD_NUMBER: _builtins.int
     ANSWERED_BELOW_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    SEEN_TIME_FIELD_NUMBER: _builtins.int
     GET_FIELD_NUMBER: _builtins.int
     RANGE_FIELD_NUMBER: _builtins.int
     PUT_FIELD_NUMBER: _builtins.int
@@ -157,6 +159,8 @@ class Command(_message.Message):
     RELEASE_RESERVATION_FIELD_NUMBER: _builtins.int
     CROSS_SHARD_TXNS_FIELD_NUMBER: _builtins.int
     INCREMENT_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    CUT_FIELD_NUMBER: _builtins.int
     AGE_LEASES_FIELD_NUMBER: _builtins.int
     client: _builtins.int
     """The id of a registered client (see the Session service), which makes a write take effect at most once however often
@@ -170,10 +174,14 @@ class Command(_message.Message):
     """The client no longer needs the responses to sequence numbers below this one. The shard drops them, and rejects such
     writes from then on.
     """
+    seen_time: _builtins.int
+    """For a write, the highest ResponseHeader.time that the client had received before it. No snapshot then has this write
+    without what the client had written or read before. It is ignored inside a batch.
+    """
     @_builtins.property
     def actor(self) -> Global___Actor:
         """Internal to the cluster. The node that a client calls sets it on commands that use leases, and discards the client's
-        value. It is ignored inside a batch. It requires feature level 10.
+        value. It is ignored inside a batch.
         """
 
     @_builtins.property
@@ -202,7 +210,7 @@ class Command(_message.Message):
 
     @_builtins.property
     def leased_put(self) -> _kv_pb2.LeasedPutRequest:
-        """Its response is Reply.put. This request and those up to `batch` require feature level 9."""
+        """Its response is Reply.put."""
 
     @_builtins.property
     def fenced(self) -> _lock_pb2.FencedRequest:
@@ -234,7 +242,7 @@ class Command(_message.Message):
     def batch(self) -> Global___BatchRequest: ...
     @_builtins.property
     def stage(self) -> _transaction_pb2.StageRequest:
-        """This request and the following ones are internal to the cluster, and require feature level 9."""
+        """This request and those up to `forget` are internal to the cluster."""
 
     @_builtins.property
     def commit(self) -> _transaction_pb2.CommitRequest: ...
@@ -245,9 +253,7 @@ class Command(_message.Message):
     @_builtins.property
     def forget(self) -> _transaction_pb2.ForgetRequest: ...
     @_builtins.property
-    def token_floor(self) -> _lock_pb2.TokenFloorRequest:
-        """From feature level 10 on."""
-
+    def token_floor(self) -> _lock_pb2.TokenFloorRequest: ...
     @_builtins.property
     def changes(self) -> _watch_pb2.ChangesRequest: ...
     @_builtins.property
@@ -288,7 +294,7 @@ class Command(_message.Message):
     def restore_reset(self) -> _restore_pb2.RestoreResetRequest: ...
     @_builtins.property
     def reserve(self) -> _reservation_pb2.ReserveRequest:
-        """From feature level 12 on. See the Reservations service."""
+        """See the Reservations service."""
 
     @_builtins.property
     def renew_reservation(self) -> _reservation_pb2.ReservationRequest:
@@ -298,15 +304,21 @@ class Command(_message.Message):
     def release_reservation(self) -> _reservation_pb2.ReservationRequest: ...
     @_builtins.property
     def cross_shard_txns(self) -> Global___TxnsRequest:
-        """Like `txns`, for transactions that span shards. Its response is Reply.txns. It requires feature level 12."""
+        """Like `txns`, for transactions that span shards. Its response is Reply.txns."""
 
     @_builtins.property
     def increment(self) -> _kv_pb2.IncrementRequest:
-        """Its response is Reply.update. It requires feature level 14."""
+        """Its response is Reply.update."""
+
+    @_builtins.property
+    def snapshot(self) -> _snapshot_pb2.SnapshotRequest: ...
+    @_builtins.property
+    def cut(self) -> _snapshot_pb2.CutRequest:
+        """Internal to the cluster."""
 
     @_builtins.property
     def age_leases(self) -> Global___AgeLeasesRequest:
-        """Internal to the test kit. It requires feature level 12."""
+        """Internal to the test kit."""
 
     def __init__(
         self,
@@ -316,6 +328,7 @@ class Command(_message.Message):
         attempt: _builtins.int = ...,
         answered_below: _builtins.int = ...,
         actor: Global___Actor | None = ...,
+        seen_time: _builtins.int = ...,
         get: _kv_pb2.GetRequest | None = ...,
         range: _kv_pb2.RangeRequest | None = ...,
         put: _kv_pb2.PutRequest | None = ...,
@@ -365,13 +378,15 @@ class Command(_message.Message):
         release_reservation: _reservation_pb2.ReservationRequest | None = ...,
         cross_shard_txns: Global___TxnsRequest | None = ...,
         increment: _kv_pb2.IncrementRequest | None = ...,
+        snapshot: _snapshot_pb2.SnapshotRequest | None = ...,
+        cut: _snapshot_pb2.CutRequest | None = ...,
         age_leases: Global___AgeLeasesRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "age_leases", b"age_leases", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "cross_shard_txns", b"cross_shard_txns", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "increment", b"increment", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "age_leases", b"age_leases", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "cross_shard_txns", b"cross_shard_txns", "cut", b"cut", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "increment", b"increment", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "snapshot", b"snapshot", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "age_leases", b"age_leases", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "cross_shard_txns", b"cross_shard_txns", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "increment", b"increment", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "actor", b"actor", "age_leases", b"age_leases", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "create_lease", b"create_lease", "cross_shard_txns", b"cross_shard_txns", "cut", b"cut", "delete", b"delete", "describe_shard", b"describe_shard", "export_leases", b"export_leases", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "hold", b"hold", "increment", b"increment", "lease_keys", b"lease_keys", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "release_reservation", b"release_reservation", "renew", b"renew", "renew_reservation", b"renew_reservation", "request", b"request", "reserve", b"reserve", "resolve", b"resolve", "restore_begin", b"restore_begin", "restore_cancel", b"restore_cancel", "restore_finish", b"restore_finish", "restore_import", b"restore_import", "restore_reset", b"restore_reset", "restore_state", b"restore_state", "revoke", b"revoke", "seen_time", b"seen_time", "sequence", b"sequence", "snapshot", b"snapshot", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel", "create_lease", "lease_keys", "pin", "restore_reset", "reserve", "renew_reservation", "release_reservation", "cross_shard_txns", "increment", "age_leases"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel", "create_lease", "lease_keys", "pin", "restore_reset", "reserve", "renew_reservation", "release_reservation", "cross_shard_txns", "increment", "snapshot", "cut", "age_leases"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -413,8 +428,8 @@ class BatchRequest(_message.Message):
     malformed command fails the whole batch. All share the client and sequence of the enclosing Command.
 
     A batch may contain grant, renew, revoke, acquire, release and proclaim. It may also contain put, leased_put and
-    delete of a single key, fenced or not, as long as they do not set `prev_kv`. From feature level 10 on, it may contain
-    create_lease, and an update that does not set `prev_kv`. From feature level 14 on, it may contain increment.
+    delete of a single key, fenced or not, as long as they do not set `prev_kv`. Finally, it may contain
+    create_lease, increment, and an update that does not set `prev_kv`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -495,7 +510,7 @@ class TxnsRequest(_message.Message):
     @_builtins.property
     def reserved(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Internal to the cluster. The shard's leader lists the indexes of the transactions that it skips because of a
-        reservation. It requires feature level 12.
+        reservation.
         """
 
     def __init__(
@@ -534,7 +549,7 @@ class TxnsResponse(_message.Message):
 
     @_builtins.property
     def reserved(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Those of the skipped transactions that would fail with RESERVED. Since 0.5."""
+        """Those of the skipped transactions that would fail with RESERVED."""
 
     def __init__(
         self,
@@ -736,6 +751,8 @@ class Reply(_message.Message):
     PIN_FIELD_NUMBER: _builtins.int
     RESERVE_FIELD_NUMBER: _builtins.int
     RESERVATION_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    CUT_FIELD_NUMBER: _builtins.int
     AGE_LEASES_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The id of the call."""
@@ -744,7 +761,7 @@ class Reply(_message.Message):
     written_unix_ms: _builtins.int
     """For a RangeRequest of one key with a `revision`, the approximate time at which the returned version was written, in
     milliseconds since the Unix epoch. If the key did not exist, it is the time of that revision. It is 0 if the time
-    has been compacted, and below feature level 14.
+    has been compacted.
     """
     @_builtins.property
     def error(self) -> Global___Error: ...
@@ -817,6 +834,10 @@ class Reply(_message.Message):
     @_builtins.property
     def reservation(self) -> _reservation_pb2.ReservationResponse: ...
     @_builtins.property
+    def snapshot(self) -> _snapshot_pb2.SnapshotResponse: ...
+    @_builtins.property
+    def cut(self) -> _snapshot_pb2.CutResponse: ...
+    @_builtins.property
     def age_leases(self) -> Global___AgeLeasesResponse: ...
     def __init__(
         self,
@@ -859,13 +880,15 @@ class Reply(_message.Message):
         pin: Global___PinResponse | None = ...,
         reserve: _reservation_pb2.ReserveResponse | None = ...,
         reservation: _reservation_pb2.ReservationResponse | None = ...,
+        snapshot: _snapshot_pb2.SnapshotResponse | None = ...,
+        cut: _snapshot_pb2.CutResponse | None = ...,
         age_leases: Global___AgeLeasesResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "age_leases", b"age_leases", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "reservation", b"reservation", "reserve", b"reserve", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "age_leases", b"age_leases", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "cut", b"cut", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "reservation", b"reservation", "reserve", b"reserve", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "snapshot", b"snapshot", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "age_leases", b"age_leases", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "reservation", b"reservation", "reserve", b"reserve", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "scanned_rows", b"scanned_rows", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "written_unix_ms", b"written_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "age_leases", b"age_leases", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "cut", b"cut", "delete", b"delete", "describe_shard", b"describe_shard", "error", b"error", "export_leases", b"export_leases", "forget", b"forget", "get", b"get", "grant", b"grant", "hold", b"hold", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "pin", b"pin", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "reservation", b"reservation", "reserve", b"reserve", "resolve", b"resolve", "restore", b"restore", "result", b"result", "revoke", b"revoke", "scanned_rows", b"scanned_rows", "snapshot", b"snapshot", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "written_unix_ms", b"written_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore", "pin", "reserve", "reservation", "age_leases"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl", "hold", "describe_shard", "export_leases", "restore", "pin", "reserve", "reservation", "snapshot", "cut", "age_leases"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

@@ -32,9 +32,7 @@ class _SortOrderEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SortOrder.V
     DESCENDING: _SortOrder.ValueType  # 2
     """The exact reverse of the ascending order."""
     DESCENDING_TIES_ASCENDING: _SortOrder.ValueType  # 3
-    """Descending by the sort target, but with ties in ascending key order, as in etcd. The target must not be BY_KEY. It
-    needs feature level 10.
-    """
+    """Descending by the sort target, but with ties in ascending key order, as in etcd. The target must not be BY_KEY."""
 
 class SortOrder(_SortOrder, metaclass=_SortOrderEnumTypeWrapper):
     """The direction in which a range is sorted."""
@@ -45,9 +43,7 @@ ASCENDING: SortOrder.ValueType  # 1
 DESCENDING: SortOrder.ValueType  # 2
 """The exact reverse of the ascending order."""
 DESCENDING_TIES_ASCENDING: SortOrder.ValueType  # 3
-"""Descending by the sort target, but with ties in ascending key order, as in etcd. The target must not be BY_KEY. It
-needs feature level 10.
-"""
+"""Descending by the sort target, but with ties in ascending key order, as in etcd. The target must not be BY_KEY."""
 Global___SortOrder: _TypeAlias = SortOrder  # noqa: Y015
 
 class _SortTarget:
@@ -103,7 +99,7 @@ class GetRequest(_message.Message):
     """Lets the shard's leader respond without confirming with a majority that it still leads. The result is committed
     data, but it is outdated if that leader has been replaced. Set this only if you validate the result afterwards, for
     example with a compare of its mod_revision. It has no effect together with any other option of this message, inside
-    a transaction, or on a node before release 0.6.
+    a transaction.
     """
     def __init__(
         self,
@@ -174,20 +170,22 @@ class GetsRequest(_message.Message):
     ANY_SHARDS_FIELD_NUMBER: _builtins.int
     TAKES_COLUMNS_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     any_shards: _builtins.bool
-    """Allows keys from several shards. The results then come in any order, with the header of the first key's shard. If
-    one of the shards cannot respond immediately, the request fails with INVALID; send a separate request for each
-    shard in that case.
-    """
+    """Has no effect. A request whose keys span shards fails with INVALID; send a separate request for each shard."""
     takes_columns: _builtins.bool
     """Allows the node to return `columns` instead of `kvs`, which takes about half the CPU time on both sides. The client
     must accept both forms.
     """
     unconfirmed: _builtins.bool
     """See GetRequest.unconfirmed."""
+    revision: _builtins.int
+    """Reads the keys at this revision of their shard, which a snapshot has named. 0 reads the current state. It cannot be
+    combined with `unconfirmed`, and needs feature level 17.
+    """
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The keys to read, 1 to 4096. They must be in one shard unless `any_shards` is set."""
+        """The keys to read, 1 to 4096. They must be in one shard."""
 
     def __init__(
         self,
@@ -196,10 +194,11 @@ class GetsRequest(_message.Message):
         any_shards: _builtins.bool = ...,
         takes_columns: _builtins.bool = ...,
         unconfirmed: _builtins.bool = ...,
+        revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_shards", b"any_shards", "keys", b"keys", "takes_columns", b"takes_columns", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_shards", b"any_shards", "keys", b"keys", "revision", b"revision", "takes_columns", b"takes_columns", "unconfirmed", b"unconfirmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -266,6 +265,7 @@ class RangeRequest(_message.Message):
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     WITHOUT_COUNT_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    KEY_FILTER_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The first key of the range. It must not be empty; use one zero byte to start at the lowest key."""
     range_end: _builtins.bytes
@@ -310,6 +310,12 @@ class RangeRequest(_message.Message):
         transaction.
         """
 
+    @_builtins.property
+    def key_filter(self) -> Global___KeyFilter:
+        """Allows the node to omit the keys that this filter does not select. It is a hint, so the client must check the keys
+        too. It has no effect in a transaction, or unless `without_count` is set.
+        """
+
     def __init__(
         self,
         *,
@@ -332,14 +338,45 @@ class RangeRequest(_message.Message):
         at_unix_ms: _builtins.int = ...,
         without_count: _builtins.bool = ...,
         unconfirmed: _builtins.bool = ...,
+        key_filter: Global___KeyFilter | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["key_filter", b"key_filter", "position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "count_only", b"count_only", "key", b"key", "keys_only", b"keys_only", "limit", b"limit", "max_create_revision", b"max_create_revision", "max_mod_revision", b"max_mod_revision", "max_staleness_ms", b"max_staleness_ms", "min_create_revision", b"min_create_revision", "min_mod_revision", b"min_mod_revision", "min_revision", b"min_revision", "position", b"position", "range_end", b"range_end", "revision", b"revision", "sort_order", b"sort_order", "sort_target", b"sort_target", "strength", b"strength", "unconfirmed", b"unconfirmed", "without_count", b"without_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "count_only", b"count_only", "key", b"key", "key_filter", b"key_filter", "keys_only", b"keys_only", "limit", b"limit", "max_create_revision", b"max_create_revision", "max_mod_revision", b"max_mod_revision", "max_staleness_ms", b"max_staleness_ms", "min_create_revision", b"min_create_revision", "min_mod_revision", b"min_mod_revision", "min_revision", b"min_revision", "position", b"position", "range_end", b"range_end", "revision", b"revision", "sort_order", b"sort_order", "sort_target", b"sort_target", "strength", b"strength", "unconfirmed", b"unconfirmed", "without_count", b"without_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RangeRequest: _TypeAlias = RangeRequest  # noqa: Y015
+
+@_typing.final
+class KeyFilter(_message.Message):
+    """Selects the keys that meet either of two conditions. A node skips the others almost as fast as it counts them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUFFIX_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    BELOW_FIELD_NUMBER: _builtins.int
+    suffix: _builtins.bytes
+    """Selects the keys that end with these bytes. If it is empty, all keys are selected."""
+    offset: _builtins.int
+    """See `below`."""
+    below: _builtins.bytes
+    """Selects the keys that, without their first `offset` bytes, sort before these bytes."""
+    def __init__(
+        self,
+        *,
+        suffix: _builtins.bytes = ...,
+        offset: _builtins.int = ...,
+        below: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["below", b"below", "offset", b"offset", "suffix", b"suffix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyFilter: _TypeAlias = KeyFilter  # noqa: Y015
 
 @_typing.final
 class RangeResponse(_message.Message):
@@ -605,7 +642,7 @@ Global___UpdateRequest: _TypeAlias = UpdateRequest  # noqa: Y015
 @_typing.final
 class IncrementRequest(_message.Message):
     """Adds to a counter as UpdateRequest.increment does, but within bounds. If the sum would cross one, the request and its
-    whole transaction fail with OUT_OF_BOUNDS. The bounds are not stored. Since 0.7.
+    whole transaction fail with OUT_OF_BOUNDS. The bounds are not stored.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -813,7 +850,7 @@ class TxnRequest(_message.Message):
     reservation: _builtins.int
     """If set, the transaction fails with RESERVED instead of writing a key that another transaction has reserved. It is
     the id of the transaction's own reservation, which ends if the compares are true, or 0 if it has none. See the
-    Reservations service. It is ignored in a nested transaction, and needs feature level 12. Since 0.5.
+    Reservations service. It is ignored in a nested transaction.
     """
     @_builtins.property
     def compares(self) -> _containers.RepeatedCompositeFieldContainer[Global___Compare]:
@@ -903,7 +940,7 @@ class Compare(_message.Message):
     created and deleted since. It is false if the revision cannot be read. The operator must be EQUAL.
     """
     signed_lease: _builtins.int
-    """The same as `lease`, but ids are ordered as signed numbers, as in etcd. It needs feature level 10."""
+    """The same as `lease`, but ids are ordered as signed numbers, as in etcd."""
     def __init__(
         self,
         *,
@@ -967,12 +1004,10 @@ class Operation(_message.Message):
         """Its response is OperationResponse.put."""
 
     @_builtins.property
-    def update(self) -> Global___UpdateRequest:
-        """It needs feature level 10."""
-
+    def update(self) -> Global___UpdateRequest: ...
     @_builtins.property
     def increment(self) -> Global___IncrementRequest:
-        """Its response is OperationResponse.update. It needs feature level 14."""
+        """Its response is OperationResponse.update."""
 
     def __init__(
         self,
@@ -1081,7 +1116,7 @@ class CompactRequest(_message.Message):
     """The oldest revision to keep. It remains readable."""
     all_history: _builtins.bool
     """Discards the whole history, including the values that the shard's last write has replaced or deleted. `revision`
-    must be 0, which older nodes reject. It is not an error if there is no history. Available since 0.6.
+    must be 0. It is not an error if there is no history.
     """
     def __init__(
         self,

@@ -100,7 +100,7 @@ class KVServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Range(self, request, context):
-        """Returns the keys in [key, range_end), by default in ascending order. The range may span shards.
+        """Returns the keys in [key, range_end), by default in ascending order. The range may span shards, and is one snapshot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -122,22 +122,21 @@ class KVServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Update(self, request, context):
-        """Changes a key based on its current state: increments it, or sets its value or its expiry separately. It needs
-        feature level 10.
+        """Changes a key based on its current state: increments it, or sets its value or its expiry separately.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Increment(self, request, context):
-        """Adds to a counter, unless that would cross a bound. It needs feature level 14.
+        """Adds to a counter, unless that would cross a bound.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Ttl(self, request, context):
-        """Returns the time until a key expires. It needs feature level 10.
+        """Returns the time until a key expires.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -40,7 +40,7 @@ class KVStub:
     Get: _grpc.UnaryUnaryMultiCallable[_kv_pb2.GetRequest, _kv_pb2.GetResponse]
     """Returns one key. If the key does not exist, the call succeeds and `kv` is unset."""
     Range: _grpc.UnaryUnaryMultiCallable[_kv_pb2.RangeRequest, _kv_pb2.RangeResponse]
-    """Returns the keys in [key, range_end), by default in ascending order. The range may span shards."""
+    """Returns the keys in [key, range_end), by default in ascending order. The range may span shards, and is one snapshot."""
     Put: _grpc.UnaryUnaryMultiCallable[_kv_pb2.PutRequest, _kv_pb2.PutResponse]
     """Sets a key. It increments the shard's revision even if the value does not change."""
     Delete: _grpc.UnaryUnaryMultiCallable[_kv_pb2.DeleteRequest, _kv_pb2.DeleteResponse]
@@ -48,13 +48,11 @@ class KVStub:
     nothing to delete.
     """
     Update: _grpc.UnaryUnaryMultiCallable[_kv_pb2.UpdateRequest, _kv_pb2.UpdateResponse]
-    """Changes a key based on its current state: increments it, or sets its value or its expiry separately. It needs
-    feature level 10.
-    """
+    """Changes a key based on its current state: increments it, or sets its value or its expiry separately."""
     Increment: _grpc.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.UpdateResponse]
-    """Adds to a counter, unless that would cross a bound. It needs feature level 14."""
+    """Adds to a counter, unless that would cross a bound."""
     Ttl: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TtlRequest, _kv_pb2.TtlResponse]
-    """Returns the time until a key expires. It needs feature level 10."""
+    """Returns the time until a key expires."""
     Txn: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TxnRequest, _kv_pb2.TxnResponse]
     """Evaluates the compares, then executes either `then` or `otherwise`. The transaction is atomic and may span shards.
     All of its writes in one shard get the same revision.
@@ -74,7 +72,7 @@ class KVAsyncStub(KVStub):
     Get: _aio.UnaryUnaryMultiCallable[_kv_pb2.GetRequest, _kv_pb2.GetResponse]  # type: ignore[assignment]
     """Returns one key. If the key does not exist, the call succeeds and `kv` is unset."""
     Range: _aio.UnaryUnaryMultiCallable[_kv_pb2.RangeRequest, _kv_pb2.RangeResponse]  # type: ignore[assignment]
-    """Returns the keys in [key, range_end), by default in ascending order. The range may span shards."""
+    """Returns the keys in [key, range_end), by default in ascending order. The range may span shards, and is one snapshot."""
     Put: _aio.UnaryUnaryMultiCallable[_kv_pb2.PutRequest, _kv_pb2.PutResponse]  # type: ignore[assignment]
     """Sets a key. It increments the shard's revision even if the value does not change."""
     Delete: _aio.UnaryUnaryMultiCallable[_kv_pb2.DeleteRequest, _kv_pb2.DeleteResponse]  # type: ignore[assignment]
@@ -82,13 +80,11 @@ class KVAsyncStub(KVStub):
     nothing to delete.
     """
     Update: _aio.UnaryUnaryMultiCallable[_kv_pb2.UpdateRequest, _kv_pb2.UpdateResponse]  # type: ignore[assignment]
-    """Changes a key based on its current state: increments it, or sets its value or its expiry separately. It needs
-    feature level 10.
-    """
+    """Changes a key based on its current state: increments it, or sets its value or its expiry separately."""
     Increment: _aio.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.UpdateResponse]  # type: ignore[assignment]
-    """Adds to a counter, unless that would cross a bound. It needs feature level 14."""
+    """Adds to a counter, unless that would cross a bound."""
     Ttl: _aio.UnaryUnaryMultiCallable[_kv_pb2.TtlRequest, _kv_pb2.TtlResponse]  # type: ignore[assignment]
-    """Returns the time until a key expires. It needs feature level 10."""
+    """Returns the time until a key expires."""
     Txn: _aio.UnaryUnaryMultiCallable[_kv_pb2.TxnRequest, _kv_pb2.TxnResponse]  # type: ignore[assignment]
     """Evaluates the compares, then executes either `then` or `otherwise`. The transaction is atomic and may span shards.
     All of its writes in one shard get the same revision.
@@ -117,7 +113,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.RangeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.RangeResponse, _abc.Awaitable[_kv_pb2.RangeResponse]]:
-        """Returns the keys in [key, range_end), by default in ascending order. The range may span shards."""
+        """Returns the keys in [key, range_end), by default in ascending order. The range may span shards, and is one snapshot."""
 
     @_abc_1.abstractmethod
     def Put(
@@ -143,9 +139,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.UpdateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.UpdateResponse, _abc.Awaitable[_kv_pb2.UpdateResponse]]:
-        """Changes a key based on its current state: increments it, or sets its value or its expiry separately. It needs
-        feature level 10.
-        """
+        """Changes a key based on its current state: increments it, or sets its value or its expiry separately."""
 
     @_abc_1.abstractmethod
     def Increment(
@@ -153,7 +147,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.IncrementRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.UpdateResponse, _abc.Awaitable[_kv_pb2.UpdateResponse]]:
-        """Adds to a counter, unless that would cross a bound. It needs feature level 14."""
+        """Adds to a counter, unless that would cross a bound."""
 
     @_abc_1.abstractmethod
     def Ttl(
@@ -161,7 +155,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.TtlRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.TtlResponse, _abc.Awaitable[_kv_pb2.TtlResponse]]:
-        """Returns the time until a key expires. It needs feature level 10."""
+        """Returns the time until a key expires."""
 
     @_abc_1.abstractmethod
     def Txn(

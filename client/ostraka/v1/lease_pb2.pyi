@@ -98,17 +98,15 @@ class RenewRequest(_message.Message):
     add: _builtins.bool
     """Adds `ttl_ms` to the remaining time once, and leaves the TTL unchanged."""
     confirm: _builtins.bool
-    """Records that `shards` are known to have copies, so that a lease has ended if one of those is missing. It is
-    available since 0.4.
-    """
+    """Records that `shards` are known to have copies, so that a lease has ended if one of those is missing."""
     allows_pending: _builtins.bool
     """Permits `pending_indexes` in the response. Without it, one lease that an unfinished write may end delays the response
-    for all. It is ignored without `key`, and before 0.6.
+    for all. It is ignored without `key`.
     """
     background: _builtins.bool
     """Says that no caller waits for the response, so the leader may delay the renewal by up to 0.1 seconds to share a log
     entry with other writes. Set the call's timeout to the time for which the leases are known to be valid. It is
-    ignored without `key`, and before 0.8.
+    ignored without `key`.
     """
     @_builtins.property
     def leases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -168,7 +166,7 @@ class RenewResponse(_message.Message):
     def confirmed_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Two lists of equal length, which pair the index of a lease in the request with a shard that is known to have had a
         copy of it. The responding shard is listed if its own copy depends on another. Both are empty if the request had no
-        `key`, and before 0.4.
+        `key`.
         """
 
     @_builtins.property
@@ -176,7 +174,7 @@ class RenewResponse(_message.Message):
     @_builtins.property
     def denied_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The indexes of the leases that were not renewed because the user lacks a permission. It is empty if the request had
-        no `key`, and before 0.4.
+        no `key`.
         """
 
     @_builtins.property

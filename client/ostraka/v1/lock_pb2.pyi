@@ -175,7 +175,7 @@ class ReleaseResponse(_message.Message):
     released: _builtins.bool
     """False if the request did not release the lock, for example because the owner did not hold it."""
     deleted: _builtins.int
-    """The number of keys in the lock's shard that were deleted with its lease. It is 0 below feature level 13."""
+    """The number of keys in the lock's shard that were deleted with its lease."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(

@@ -151,7 +151,7 @@ class LockServicer(object):
 
     def RaiseTokenFloor(self, request, context):
         """Makes the future fencing tokens of one shard greater than a number. Use it when a cluster replaces another one. It
-        is idempotent and never lowers tokens. It needs feature level 10.
+        is idempotent and never lowers tokens.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -57,7 +57,7 @@ class LockStub:
     """Executes a write only if the given locks are still held with the given tokens. Otherwise it fails with FENCED."""
     RaiseTokenFloor: _grpc.UnaryUnaryMultiCallable[_lock_pb2.TokenFloorRequest, _lock_pb2.TokenFloorResponse]
     """Makes the future fencing tokens of one shard greater than a number. Use it when a cluster replaces another one. It
-    is idempotent and never lowers tokens. It needs feature level 10.
+    is idempotent and never lowers tokens.
     """
 
 @_typing.type_check_only
@@ -89,7 +89,7 @@ class LockAsyncStub(LockStub):
     """Executes a write only if the given locks are still held with the given tokens. Otherwise it fails with FENCED."""
     RaiseTokenFloor: _aio.UnaryUnaryMultiCallable[_lock_pb2.TokenFloorRequest, _lock_pb2.TokenFloorResponse]  # type: ignore[assignment]
     """Makes the future fencing tokens of one shard greater than a number. Use it when a cluster replaces another one. It
-    is idempotent and never lowers tokens. It needs feature level 10.
+    is idempotent and never lowers tokens.
     """
 
 class LockServicer(metaclass=_abc_1.ABCMeta):
@@ -172,7 +172,7 @@ class LockServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_lock_pb2.TokenFloorResponse, _abc.Awaitable[_lock_pb2.TokenFloorResponse]]:
         """Makes the future fencing tokens of one shard greater than a number. Use it when a cluster replaces another one. It
-        is idempotent and never lowers tokens. It needs feature level 10.
+        is idempotent and never lowers tokens.
         """
 
 def add_LockServicer_to_server(servicer: LockServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

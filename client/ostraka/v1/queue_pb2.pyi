@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from ostraka.v1 import common_pb2 as _common_pb2
 from ostraka.v1 import kv_pb2 as _kv_pb2
+from ostraka.v1 import lock_pb2 as _lock_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -30,6 +31,7 @@ class PutJobRequest(_message.Message):
     DELAY_MS_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     DEDUPLICATION_KEY_FIELD_NUMBER: _builtins.int
+    SEEN_TIME_FIELD_NUMBER: _builtins.int
     queue: _builtins.bytes
     """The name of the queue. It must not be empty."""
     value: _builtins.bytes
@@ -40,6 +42,8 @@ class PutJobRequest(_message.Message):
     """Delivers the job only when the cluster's clock has reached this time, in milliseconds since the Unix epoch."""
     deduplication_key: _builtins.bytes
     """If a ready, running or delayed job has this key, nothing is added."""
+    seen_time: _builtins.int
+    """See Command.seen_time."""
     def __init__(
         self,
         *,
@@ -48,16 +52,47 @@ class PutJobRequest(_message.Message):
         delay_ms: _builtins.int = ...,
         at_unix_ms: _builtins.int = ...,
         deduplication_key: _builtins.bytes = ...,
+        seen_time: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "delay_ms", b"delay_ms", "due", b"due"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "deduplication_key", b"deduplication_key", "delay_ms", b"delay_ms", "due", b"due", "queue", b"queue", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "deduplication_key", b"deduplication_key", "delay_ms", b"delay_ms", "due", b"due", "queue", b"queue", "seen_time", b"seen_time", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_due: _TypeAlias = _typing.Literal["delay_ms", "at_unix_ms"]  # noqa: Y015
     _WhichOneofArgType_due: _TypeAlias = _typing.Literal["due", b"due"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_due) -> _WhichOneofReturnType_due | None: ...
 
 Global___PutJobRequest: _TypeAlias = PutJobRequest  # noqa: Y015
+
+@_typing.final
+class PutFencedJobRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PUT_FIELD_NUMBER: _builtins.int
+    FENCES_FIELD_NUMBER: _builtins.int
+    SEEN_TIME_FIELD_NUMBER: _builtins.int
+    seen_time: _builtins.int
+    """See Command.seen_time."""
+    @_builtins.property
+    def put(self) -> Global___PutJobRequest: ...
+    @_builtins.property
+    def fences(self) -> _containers.RepeatedCompositeFieldContainer[_lock_pb2.Fence]:
+        """The locks and their tokens, from 1 to 16."""
+
+    def __init__(
+        self,
+        *,
+        put: Global___PutJobRequest | None = ...,
+        fences: _abc.Iterable[_lock_pb2.Fence] | None = ...,
+        seen_time: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["put", b"put"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fences", b"fences", "put", b"put", "seen_time", b"seen_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PutFencedJobRequest: _TypeAlias = PutFencedJobRequest  # noqa: Y015
 
 @_typing.final
 class PutJobResponse(_message.Message):
@@ -130,6 +165,7 @@ class TakeJobsRequest(_message.Message):
     HOLDER_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     SKIP_SUSPECTS_FIELD_NUMBER: _builtins.int
+    SEEN_TIME_FIELD_NUMBER: _builtins.int
     queue: _builtins.bytes
     """The name of the queue. It must not be empty."""
     id: _builtins.int
@@ -149,6 +185,8 @@ class TakeJobsRequest(_message.Message):
     """Passes over the suspects: jobs that are on their last attempt, and whose worker has died before. A process that runs
     several jobs concurrently should set this while one of them is a suspect. A response has at most one suspect.
     """
+    seen_time: _builtins.int
+    """See Command.seen_time."""
     @_builtins.property
     def retry(self) -> Global___RetryPolicy: ...
     def __init__(
@@ -162,10 +200,11 @@ class TakeJobsRequest(_message.Message):
         holder: _builtins.str = ...,
         count: _builtins.int = ...,
         skip_suspects: _builtins.bool = ...,
+        seen_time: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["retry", b"retry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "holder", b"holder", "id", b"id", "queue", b"queue", "retry", b"retry", "skip_suspects", b"skip_suspects", "ttl_ms", b"ttl_ms", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "holder", b"holder", "id", b"id", "queue", b"queue", "retry", b"retry", "seen_time", b"seen_time", "skip_suspects", b"skip_suspects", "ttl_ms", b"ttl_ms", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -343,7 +382,10 @@ class AcknowledgeJobRequest(_message.Message):
     RECEIPT_FIELD_NUMBER: _builtins.int
     OPERATIONS_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
+    SEEN_TIME_FIELD_NUMBER: _builtins.int
     receipt: _builtins.bytes
+    seen_time: _builtins.int
+    """See Command.seen_time."""
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.Operation]:
         """Operations that are executed atomically with the acknowledgement. They need their usual permissions."""
@@ -358,10 +400,11 @@ class AcknowledgeJobRequest(_message.Message):
         receipt: _builtins.bytes = ...,
         operations: _abc.Iterable[_kv_pb2.Operation] | None = ...,
         next: Global___TakeJobsRequest | None = ...,
+        seen_time: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["next", b"next"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next", b"next", "operations", b"operations", "receipt", b"receipt"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next", b"next", "operations", b"operations", "receipt", b"receipt", "seen_time", b"seen_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -439,12 +482,15 @@ class ReleaseJobRequest(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     DELAY_MS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    SEEN_TIME_FIELD_NUMBER: _builtins.int
     receipt: _builtins.bytes
     outcome: Global___ReleaseJobRequest.Outcome.ValueType
     delay_ms: _builtins.int
     """The time that the job waits, instead of the backoff. Only FAILED and POSTPONED allow it."""
     error: _builtins.str
     """The reason, which is stored as the last error of a delayed or failed job. It is cut to 1,000 characters."""
+    seen_time: _builtins.int
+    """See Command.seen_time."""
     @_builtins.property
     def take(self) -> Global___TakeJobsRequest:
         """Withdraws a take whose response the worker no longer waits for. It stops waiting, and the jobs that it has claimed
@@ -459,10 +505,11 @@ class ReleaseJobRequest(_message.Message):
         outcome: Global___ReleaseJobRequest.Outcome.ValueType = ...,
         delay_ms: _builtins.int | None = ...,
         error: _builtins.str = ...,
+        seen_time: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "delay_ms", b"delay_ms", "receipt", b"receipt", "subject", b"subject", "take", b"take"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "delay_ms", b"delay_ms", "error", b"error", "outcome", b"outcome", "receipt", b"receipt", "subject", b"subject", "take", b"take"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "delay_ms", b"delay_ms", "error", b"error", "outcome", b"outcome", "receipt", b"receipt", "seen_time", b"seen_time", "subject", b"subject", "take", b"take"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__delay_ms: _TypeAlias = _typing.Literal["delay_ms"]  # noqa: Y015
     _WhichOneofArgType__delay_ms: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms"]  # noqa: Y015

@@ -27,7 +27,7 @@ if _version_not_supported:
 
 class QueueStub(object):
     """A work queue, which delivers each job to one worker at a time. It shares its queues with the SDK's `Client.queue`.
-    It needs feature level 12. Since 0.5.
+
 
     A worker takes a job, renews its claim while it works, and then acknowledges or releases the job. If the claim
     expires, the job is delivered again. Any node accepts every call. A queue exists as soon as it is used.
@@ -46,6 +46,11 @@ class QueueStub(object):
         self.Put = channel.unary_unary(
                 '/ostraka.v1.Queue/Put',
                 request_serializer=ostraka_dot_v1_dot_queue__pb2.PutJobRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_queue__pb2.PutJobResponse.FromString,
+                _registered_method=True)
+        self.PutFenced = channel.unary_unary(
+                '/ostraka.v1.Queue/PutFenced',
+                request_serializer=ostraka_dot_v1_dot_queue__pb2.PutFencedJobRequest.SerializeToString,
                 response_deserializer=ostraka_dot_v1_dot_queue__pb2.PutJobResponse.FromString,
                 _registered_method=True)
         self.Take = channel.unary_unary(
@@ -72,7 +77,7 @@ class QueueStub(object):
 
 class QueueServicer(object):
     """A work queue, which delivers each job to one worker at a time. It shares its queues with the SDK's `Client.queue`.
-    It needs feature level 12. Since 0.5.
+
 
     A worker takes a job, renews its claim while it works, and then acknowledges or releases the job. If the claim
     expires, the job is delivered again. Any node accepts every call. A queue exists as soon as it is used.
@@ -84,6 +89,13 @@ class QueueServicer(object):
 
     def Put(self, request, context):
         """Adds a job to the end of a queue. With `deduplication_key`, it is safe to retry until the job has been finished.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PutFenced(self, request, context):
+        """Adds a job as Put does, but only while each lock is held with its token. Otherwise it fails with the reason FENCED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -127,6 +139,11 @@ def add_QueueServicer_to_server(servicer, server):
                     request_deserializer=ostraka_dot_v1_dot_queue__pb2.PutJobRequest.FromString,
                     response_serializer=ostraka_dot_v1_dot_queue__pb2.PutJobResponse.SerializeToString,
             ),
+            'PutFenced': grpc.unary_unary_rpc_method_handler(
+                    servicer.PutFenced,
+                    request_deserializer=ostraka_dot_v1_dot_queue__pb2.PutFencedJobRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_queue__pb2.PutJobResponse.SerializeToString,
+            ),
             'Take': grpc.unary_unary_rpc_method_handler(
                     servicer.Take,
                     request_deserializer=ostraka_dot_v1_dot_queue__pb2.TakeJobsRequest.FromString,
@@ -157,7 +174,7 @@ def add_QueueServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Queue(object):
     """A work queue, which delivers each job to one worker at a time. It shares its queues with the SDK's `Client.queue`.
-    It needs feature level 12. Since 0.5.
+
 
     A worker takes a job, renews its claim while it works, and then acknowledges or releases the job. If the claim
     expires, the job is delivered again. Any node accepts every call. A queue exists as soon as it is used.
@@ -183,6 +200,33 @@ class Queue(object):
             target,
             '/ostraka.v1.Queue/Put',
             ostraka_dot_v1_dot_queue__pb2.PutJobRequest.SerializeToString,
+            ostraka_dot_v1_dot_queue__pb2.PutJobResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PutFenced(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Queue/PutFenced',
+            ostraka_dot_v1_dot_queue__pb2.PutFencedJobRequest.SerializeToString,
             ostraka_dot_v1_dot_queue__pb2.PutJobResponse.FromString,
             options,
             channel_credentials,

@@ -28,7 +28,7 @@ GRPC_VERSION: str
 
 class QueueStub:
     """A work queue, which delivers each job to one worker at a time. It shares its queues with the SDK's `Client.queue`.
-    It needs feature level 12. Since 0.5.
+
 
     A worker takes a job, renews its claim while it works, and then acknowledges or releases the job. If the claim
     expires, the job is delivered again. Any node accepts every call. A queue exists as soon as it is used.
@@ -44,6 +44,8 @@ class QueueStub:
     def __new__(cls, channel: _aio.Channel) -> QueueAsyncStub: ...
     Put: _grpc.UnaryUnaryMultiCallable[_queue_pb2.PutJobRequest, _queue_pb2.PutJobResponse]
     """Adds a job to the end of a queue. With `deduplication_key`, it is safe to retry until the job has been finished."""
+    PutFenced: _grpc.UnaryUnaryMultiCallable[_queue_pb2.PutFencedJobRequest, _queue_pb2.PutJobResponse]
+    """Adds a job as Put does, but only while each lock is held with its token. Otherwise it fails with the reason FENCED."""
     Take: _grpc.UnaryUnaryMultiCallable[_queue_pb2.TakeJobsRequest, _queue_pb2.TakeJobsResponse]
     """Claims the oldest available job, and waits for one if there is none. Waiting calls are served in their order of
     arrival. After UNAVAILABLE or a timeout, repeat the call with the same `id`.
@@ -60,7 +62,7 @@ class QueueStub:
 @_typing.type_check_only
 class QueueAsyncStub(QueueStub):
     """A work queue, which delivers each job to one worker at a time. It shares its queues with the SDK's `Client.queue`.
-    It needs feature level 12. Since 0.5.
+
 
     A worker takes a job, renews its claim while it works, and then acknowledges or releases the job. If the claim
     expires, the job is delivered again. Any node accepts every call. A queue exists as soon as it is used.
@@ -73,6 +75,8 @@ class QueueAsyncStub(QueueStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Put: _aio.UnaryUnaryMultiCallable[_queue_pb2.PutJobRequest, _queue_pb2.PutJobResponse]  # type: ignore[assignment]
     """Adds a job to the end of a queue. With `deduplication_key`, it is safe to retry until the job has been finished."""
+    PutFenced: _aio.UnaryUnaryMultiCallable[_queue_pb2.PutFencedJobRequest, _queue_pb2.PutJobResponse]  # type: ignore[assignment]
+    """Adds a job as Put does, but only while each lock is held with its token. Otherwise it fails with the reason FENCED."""
     Take: _aio.UnaryUnaryMultiCallable[_queue_pb2.TakeJobsRequest, _queue_pb2.TakeJobsResponse]  # type: ignore[assignment]
     """Claims the oldest available job, and waits for one if there is none. Waiting calls are served in their order of
     arrival. After UNAVAILABLE or a timeout, repeat the call with the same `id`.
@@ -88,7 +92,7 @@ class QueueAsyncStub(QueueStub):
 
 class QueueServicer(metaclass=_abc_1.ABCMeta):
     """A work queue, which delivers each job to one worker at a time. It shares its queues with the SDK's `Client.queue`.
-    It needs feature level 12. Since 0.5.
+
 
     A worker takes a job, renews its claim while it works, and then acknowledges or releases the job. If the claim
     expires, the job is delivered again. Any node accepts every call. A queue exists as soon as it is used.
@@ -105,6 +109,14 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.PutJobResponse, _abc.Awaitable[_queue_pb2.PutJobResponse]]:
         """Adds a job to the end of a queue. With `deduplication_key`, it is safe to retry until the job has been finished."""
+
+    @_abc_1.abstractmethod
+    def PutFenced(
+        self,
+        request: _queue_pb2.PutFencedJobRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_queue_pb2.PutJobResponse, _abc.Awaitable[_queue_pb2.PutJobResponse]]:
+        """Adds a job as Put does, but only while each lock is held with its token. Otherwise it fails with the reason FENCED."""
 
     @_abc_1.abstractmethod
     def Take(

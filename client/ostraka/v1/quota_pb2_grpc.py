@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class QuotasStub(object):
-    """Limits the total size of the keys and values under a prefix, across all shards. Since 0.4.
+    """Limits the total size of the keys and values under a prefix, across all shards.
 
     While a prefix is at or above its quota, writes that add data to it fail with QUOTA_EXCEEDED.
     """
@@ -55,7 +55,7 @@ class QuotasStub(object):
 
 
 class QuotasServicer(object):
-    """Limits the total size of the keys and values under a prefix, across all shards. Since 0.4.
+    """Limits the total size of the keys and values under a prefix, across all shards.
 
     While a prefix is at or above its quota, writes that add data to it fail with QUOTA_EXCEEDED.
     """
@@ -108,7 +108,7 @@ def add_QuotasServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Quotas(object):
-    """Limits the total size of the keys and values under a prefix, across all shards. Since 0.4.
+    """Limits the total size of the keys and values under a prefix, across all shards.
 
     While a prefix is at or above its quota, writes that add data to it fail with QUOTA_EXCEEDED.
     """

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class QuotasStub:
-    """Limits the total size of the keys and values under a prefix, across all shards. Since 0.4.
+    """Limits the total size of the keys and values under a prefix, across all shards.
 
     While a prefix is at or above its quota, writes that add data to it fail with QUOTA_EXCEEDED.
     """
@@ -45,7 +45,7 @@ class QuotasStub:
 
 @_typing.type_check_only
 class QuotasAsyncStub(QuotasStub):
-    """Limits the total size of the keys and values under a prefix, across all shards. Since 0.4.
+    """Limits the total size of the keys and values under a prefix, across all shards.
 
     While a prefix is at or above its quota, writes that add data to it fail with QUOTA_EXCEEDED.
     """
@@ -59,7 +59,7 @@ class QuotasAsyncStub(QuotasStub):
     """Returns all quotas. The limits are current, and the usage is about one second old at most."""
 
 class QuotasServicer(metaclass=_abc_1.ABCMeta):
-    """Limits the total size of the keys and values under a prefix, across all shards. Since 0.4.
+    """Limits the total size of the keys and values under a prefix, across all shards.
 
     While a prefix is at or above its quota, writes that add data to it fail with QUOTA_EXCEEDED.
     """

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class RecoveryStub(object):
-    """Recovers a cluster that has permanently lost a quorum. It requires feature level 10. See docs/operate/recovery.md.
+    """Recovers a cluster that has permanently lost a quorum. See docs/operate/recovery.md.
     """
 
     def __init__(self, channel):
@@ -53,7 +53,7 @@ class RecoveryStub(object):
 
 
 class RecoveryServicer(object):
-    """Recovers a cluster that has permanently lost a quorum. It requires feature level 10. See docs/operate/recovery.md.
+    """Recovers a cluster that has permanently lost a quorum. See docs/operate/recovery.md.
     """
 
     def Recover(self, request, context):
@@ -107,7 +107,7 @@ def add_RecoveryServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Recovery(object):
-    """Recovers a cluster that has permanently lost a quorum. It requires feature level 10. See docs/operate/recovery.md.
+    """Recovers a cluster that has permanently lost a quorum. See docs/operate/recovery.md.
     """
 
     @staticmethod

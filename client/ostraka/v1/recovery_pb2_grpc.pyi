@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class RecoveryStub:
-    """Recovers a cluster that has permanently lost a quorum. It requires feature level 10. See docs/operate/recovery.md."""
+    """Recovers a cluster that has permanently lost a quorum. See docs/operate/recovery.md."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -47,7 +47,7 @@ class RecoveryStub:
 
 @_typing.type_check_only
 class RecoveryAsyncStub(RecoveryStub):
-    """Recovers a cluster that has permanently lost a quorum. It requires feature level 10. See docs/operate/recovery.md."""
+    """Recovers a cluster that has permanently lost a quorum. See docs/operate/recovery.md."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Recover: _aio.UnaryUnaryMultiCallable[_recovery_pb2.RecoverRequest, _recovery_pb2.RecoverResponse]  # type: ignore[assignment]
@@ -63,7 +63,7 @@ class RecoveryAsyncStub(RecoveryStub):
     """Returns entries of a group's log. It fails until the node has recorded the plan and frozen the plan's groups."""
 
 class RecoveryServicer(metaclass=_abc_1.ABCMeta):
-    """Recovers a cluster that has permanently lost a quorum. It requires feature level 10. See docs/operate/recovery.md."""
+    """Recovers a cluster that has permanently lost a quorum. See docs/operate/recovery.md."""
 
     @_abc_1.abstractmethod
     def Recover(

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ReservationsStub(object):
-    """Lets transactions that update the same keys take turns, instead of conflicting. It needs feature level 12. Since 0.5.
+    """Lets transactions that update the same keys take turns, instead of conflicting.
 
     Call Reserve to wait for the keys and to read them. Then commit with KV.Txn: compare the `mod_revision` of each key
     that was read, and set `TxnRequest.reservation`. A successful commit ends the reservation. Otherwise call Release.
@@ -59,7 +59,7 @@ class ReservationsStub(object):
 
 
 class ReservationsServicer(object):
-    """Lets transactions that update the same keys take turns, instead of conflicting. It needs feature level 12. Since 0.5.
+    """Lets transactions that update the same keys take turns, instead of conflicting.
 
     Call Reserve to wait for the keys and to read them. Then commit with KV.Txn: compare the `mod_revision` of each key
     that was read, and set `TxnRequest.reservation`. A successful commit ends the reservation. Otherwise call Release.
@@ -116,7 +116,7 @@ def add_ReservationsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Reservations(object):
-    """Lets transactions that update the same keys take turns, instead of conflicting. It needs feature level 12. Since 0.5.
+    """Lets transactions that update the same keys take turns, instead of conflicting.
 
     Call Reserve to wait for the keys and to read them. Then commit with KV.Txn: compare the `mod_revision` of each key
     that was read, and set `TxnRequest.reservation`. A successful commit ends the reservation. Otherwise call Release.

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ReservationsStub:
-    """Lets transactions that update the same keys take turns, instead of conflicting. It needs feature level 12. Since 0.5.
+    """Lets transactions that update the same keys take turns, instead of conflicting.
 
     Call Reserve to wait for the keys and to read them. Then commit with KV.Txn: compare the `mod_revision` of each key
     that was read, and set `TxnRequest.reservation`. A successful commit ends the reservation. Otherwise call Release.
@@ -49,7 +49,7 @@ class ReservationsStub:
 
 @_typing.type_check_only
 class ReservationsAsyncStub(ReservationsStub):
-    """Lets transactions that update the same keys take turns, instead of conflicting. It needs feature level 12. Since 0.5.
+    """Lets transactions that update the same keys take turns, instead of conflicting.
 
     Call Reserve to wait for the keys and to read them. Then commit with KV.Txn: compare the `mod_revision` of each key
     that was read, and set `TxnRequest.reservation`. A successful commit ends the reservation. Otherwise call Release.
@@ -67,7 +67,7 @@ class ReservationsAsyncStub(ReservationsStub):
     """Ends a reservation. This succeeds even if the reservation has already ended."""
 
 class ReservationsServicer(metaclass=_abc_1.ABCMeta):
-    """Lets transactions that update the same keys take turns, instead of conflicting. It needs feature level 12. Since 0.5.
+    """Lets transactions that update the same keys take turns, instead of conflicting.
 
     Call Reserve to wait for the keys and to read them. Then commit with KV.Txn: compare the `mod_revision` of each key
     that was read, and set `TxnRequest.reservation`. A successful commit ends the reservation. Otherwise call Release.

@@ -321,7 +321,7 @@ Global___RestoreCancelRequest: _TypeAlias = RestoreCancelRequest  # noqa: Y015
 
 @_typing.final
 class RestoreResetRequest(_message.Message):
-    """Passes a shard from one run to the next, which may load other data. `ostraka etcd import` uses it. Since 0.4.
+    """Passes a shard from one run to the next, which may load other data. `ostraka etcd import` uses it.
 
     An open shard is closed as by RestoreBegin. A closed shard stays closed, and discards a limited number of keys and
     leases. Repeat the step with a new `run` each time, until RestoreState reports that the shard is empty.
@@ -385,7 +385,7 @@ class RestoreResponse(_message.Message):
     """The `revision` and `token_floor` of the RestoreFinishRequest that opened the shard, or 0 before that."""
     finish_token_floor: _builtins.int
     leases: _builtins.int
-    """The number of leases in the shard. Since 0.4."""
+    """The number of leases in the shard."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(

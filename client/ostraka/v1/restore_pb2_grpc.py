@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class RestoreStub(object):
-    """The step of `ostraka restore` that precedes the import. It requires feature level 10.
+    """The step of `ostraka restore` that precedes the import.
     """
 
     def __init__(self, channel):
@@ -43,7 +43,7 @@ class RestoreStub(object):
 
 
 class RestoreServicer(object):
-    """The step of `ostraka restore` that precedes the import. It requires feature level 10.
+    """The step of `ostraka restore` that precedes the import.
     """
 
     def WriteSettings(self, request, context):
@@ -73,7 +73,7 @@ def add_RestoreServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Restore(object):
-    """The step of `ostraka restore` that precedes the import. It requires feature level 10.
+    """The step of `ostraka restore` that precedes the import.
     """
 
     @staticmethod

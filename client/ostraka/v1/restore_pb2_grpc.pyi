@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class RestoreStub:
-    """The step of `ostraka restore` that precedes the import. It requires feature level 10."""
+    """The step of `ostraka restore` that precedes the import."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -42,7 +42,7 @@ class RestoreStub:
 
 @_typing.type_check_only
 class RestoreAsyncStub(RestoreStub):
-    """The step of `ostraka restore` that precedes the import. It requires feature level 10."""
+    """The step of `ostraka restore` that precedes the import."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     WriteSettings: _aio.UnaryUnaryMultiCallable[_restore_pb2.RestoreSettingsRequest, _restore_pb2.RestoreSettingsResponse]  # type: ignore[assignment]
@@ -53,7 +53,7 @@ class RestoreAsyncStub(RestoreStub):
     """
 
 class RestoreServicer(metaclass=_abc_1.ABCMeta):
-    """The step of `ostraka restore` that precedes the import. It requires feature level 10."""
+    """The step of `ostraka restore` that precedes the import."""
 
     @_abc_1.abstractmethod
     def WriteSettings(

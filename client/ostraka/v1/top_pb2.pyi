@@ -132,7 +132,7 @@ class TopResponse(_message.Message):
 
     @_builtins.property
     def missing_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The nodes whose requests are missing, because they did not respond or run an older release."""
+        """The nodes whose requests are missing, because they did not respond."""
 
     def __init__(
         self,

@@ -53,14 +53,14 @@ class Attempt(_message.Message):
     """The lowest key in the transaction."""
     priority_ms: _builtins.int
     """If set, the attempt has priority over attempts without a value or with a higher one. It is the time at which the
-    coordinator began the transaction, in milliseconds since the Unix epoch. Since 0.4.
+    coordinator began the transaction, in milliseconds since the Unix epoch.
     """
     is_read: _builtins.bool
     """True if the attempt writes nothing, and its coordinator checks that its parts stayed staged until the commit. A
-    shard may then discard its part without knowing the outcome. Since 0.5.
+    shard may then discard its part without knowing the outcome.
     """
     reservation: _builtins.int
-    """The value of `TxnRequest.reservation`. Since 0.5."""
+    """The value of `TxnRequest.reservation`."""
     def __init__(
         self,
         *,
@@ -150,7 +150,7 @@ class Part(_message.Message):
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """If set, the part belongs to a batch of transactions, and has no checks. Each operation is then a `txn` with the
         reservation of one transaction, and with its compares and `then` operations in this shard. This list has the index
-        of that transaction in the batch. Since 0.5.
+        of that transaction in the batch.
         """
 
     def __init__(
@@ -181,6 +181,7 @@ class Staged(_message.Message):
     MANY_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     RESERVATIONS_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     slot: _builtins.int
     start: _builtins.bytes
@@ -188,13 +189,15 @@ class Staged(_message.Message):
     """The exclusive end of the range. Empty means unbounded."""
     many: _builtins.bool
     """True if the part may change an unbounded number of keys."""
+    time: _builtins.int
+    """The logical time of the commit. The anchor sets it, from feature level 17 on."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For a batch, the indexes of the transactions that have committed. The anchor sets them. Since 0.5."""
+        """For a batch, the indexes of the transactions that have committed. The anchor sets them."""
 
     @_builtins.property
     def reservations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The reservations of those transactions, which end when the part is resolved. Since 0.5."""
+        """The reservations of those transactions, which end when the part is resolved."""
 
     def __init__(
         self,
@@ -206,10 +209,11 @@ class Staged(_message.Message):
         many: _builtins.bool = ...,
         members: _abc.Iterable[_builtins.int] | None = ...,
         reservations: _abc.Iterable[_builtins.int] | None = ...,
+        time: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "group", b"group", "many", b"many", "members", b"members", "reservations", b"reservations", "slot", b"slot", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "group", b"group", "many", b"many", "members", b"members", "reservations", b"reservations", "slot", b"slot", "start", b"start", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -236,7 +240,7 @@ class StageRequest(_message.Message):
     end: _builtins.bytes
     """The exclusive end of the range. Empty means unbounded."""
     holds_nothing: _builtins.bool
-    """True if the attempt has no claims in other shards while this request waits. Since 0.4."""
+    """True if the attempt has no claims in other shards while this request waits."""
     @_builtins.property
     def attempt(self) -> Global___Attempt: ...
     @_builtins.property
@@ -310,13 +314,13 @@ class StageResponse(_message.Message):
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For a batch, the index of the transaction to which each response belongs. A transaction without a response was
-        skipped. Since 0.5.
+        skipped.
         """
 
     @_builtins.property
     def failure(self) -> Global___StageResponse.Failure:
         """The error of an operation in a part that has checks. The part is then staged without writes or responses, and
-        claims its keys for reading. Below feature level 15, the request fails with that error instead.
+        claims its keys for reading.
         """
 
     def __init__(
@@ -459,12 +463,12 @@ class CommitRequest(_message.Message):
     @_builtins.property
     def out_of_bounds(self) -> Global___CommitRequest.OutOfBounds:
         """The error of another shard's part. If the checks pass, the commit fails with it, and the session saves it for
-        retries. It requires feature level 14.
+        retries.
         """
 
     @_builtins.property
     def failure(self) -> Global___StageResponse.Failure:
-        """Like out_of_bounds, for NOT_A_COUNTER and NO_SUCH_KEY in any shard. It requires feature level 15."""
+        """Like out_of_bounds, for NOT_A_COUNTER and NO_SUCH_KEY in any shard."""
 
     def __init__(
         self,
@@ -497,6 +501,9 @@ class CommitResponse(_message.Message):
     RESPONSES_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    time: _builtins.int
+    """As in Staged."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -524,10 +531,11 @@ class CommitResponse(_message.Message):
         responses: _abc.Iterable[_kv_pb2.OperationResponse] | None = ...,
         others: Global___Others | None = ...,
         members: _abc.Iterable[_builtins.int] | None = ...,
+        time: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "header", b"header", "others", b"others"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "header", b"header", "held", b"held", "members", b"members", "others", b"others", "responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "header", b"header", "held", b"held", "members", b"members", "others", b"others", "responses", b"responses", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -578,7 +586,7 @@ class ResolveResponse(_message.Message):
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def ended(self) -> _containers.RepeatedCompositeFieldContainer[Global___Staged]:
-        """If the attempt has `is_read`, the `group` and `slot` of each part that was staged until this request. Since 0.5."""
+        """If the attempt has `is_read`, the `group` and `slot` of each part that was staged until this request."""
 
     def __init__(
         self,

@@ -186,6 +186,7 @@ class ChangesRequest(_message.Message):
     NO_DELETES_FIELD_NUMBER: _builtins.int
     CONTINUING_FIELD_NUMBER: _builtins.int
     WRITE_ORDER_FIELD_NUMBER: _builtins.int
+    TIMES_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key, or the first key of the range. The request goes to the shard of this key."""
     range_end: _builtins.bytes
@@ -205,6 +206,8 @@ class ChangesRequest(_message.Message):
     """
     write_order: _builtins.bool
     """Requests `write_indexes`."""
+    times: _builtins.bool
+    """Requests `written_unix_ms`."""
     def __init__(
         self,
         *,
@@ -218,10 +221,11 @@ class ChangesRequest(_message.Message):
         no_deletes: _builtins.bool = ...,
         continuing: _builtins.bool = ...,
         write_order: _builtins.bool = ...,
+        times: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "continuing", b"continuing", "from_key", b"from_key", "key", b"key", "no_deletes", b"no_deletes", "no_puts", b"no_puts", "prev_kv", b"prev_kv", "range_end", b"range_end", "until", b"until", "write_order", b"write_order"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "continuing", b"continuing", "from_key", b"from_key", "key", b"key", "no_deletes", b"no_deletes", "no_puts", b"no_puts", "prev_kv", b"prev_kv", "range_end", b"range_end", "times", b"times", "until", b"until", "write_order", b"write_order"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -240,6 +244,8 @@ class ChangesResponse(_message.Message):
     END_FIELD_NUMBER: _builtins.int
     WRITE_INDEXES_FIELD_NUMBER: _builtins.int
     COMPACT_REVISION_FIELD_NUMBER: _builtins.int
+    WRITTEN_UNIX_MS_FIELD_NUMBER: _builtins.int
+    UNSETTLED_FIELD_NUMBER: _builtins.int
     through: _builtins.int
     """No event is missing up to this revision. Pass it as `after` in the next request."""
     next_key: _builtins.bytes
@@ -250,7 +256,11 @@ class ChangesResponse(_message.Message):
     """
     compact_revision: _builtins.int
     """The revision of the shard's last compaction, as a hint that older positions should be replaced. It may be 0 in any
-    response, and always is before 0.5.
+    response.
+    """
+    unsettled: _builtins.bool
+    """True if the keys at `through` may lack a cross-shard transaction that has committed before some of the events. A
+    client that needs a snapshot of them then sends a SnapshotRequest.
     """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
@@ -261,8 +271,12 @@ class ChangesResponse(_message.Message):
     @_builtins.property
     def write_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """One number for each event. A stable sort of a revision's events by it yields the order of the transaction's writes.
-        It is empty if that is the order of the keys. Only the shard of etcd's API records the order, since 0.4.
+        It is empty if that is the order of the keys. Only the shard of etcd's API records the order.
         """
+
+    @_builtins.property
+    def written_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The approximate time of each event, as in Reply. It is empty unless `times` was set and the node supports it."""
 
     def __init__(
         self,
@@ -274,10 +288,12 @@ class ChangesResponse(_message.Message):
         end: _builtins.bytes = ...,
         write_indexes: _abc.Iterable[_builtins.int] | None = ...,
         compact_revision: _builtins.int = ...,
+        written_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
+        unsettled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "end", b"end", "events", b"events", "header", b"header", "next_key", b"next_key", "through", b"through", "write_indexes", b"write_indexes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "end", b"end", "events", b"events", "header", b"header", "next_key", b"next_key", "through", b"through", "unsettled", b"unsettled", "write_indexes", b"write_indexes", "written_unix_ms", b"written_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

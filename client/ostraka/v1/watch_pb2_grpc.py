@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class WatchStub(object):
-    """Streams the changes to keys. It requires feature level 10.
+    """Streams the changes to keys.
 
     Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
     whole. The changes in different shards are not ordered, even if one transaction made them.
@@ -46,7 +46,7 @@ class WatchStub(object):
 
 
 class WatchServicer(object):
-    """Streams the changes to keys. It requires feature level 10.
+    """Streams the changes to keys.
 
     Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
     whole. The changes in different shards are not ordered, even if one transaction made them.
@@ -78,7 +78,7 @@ def add_WatchServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Watch(object):
-    """Streams the changes to keys. It requires feature level 10.
+    """Streams the changes to keys.
 
     Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
     whole. The changes in different shards are not ordered, even if one transaction made them.

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class WatchStub:
-    """Streams the changes to keys. It requires feature level 10.
+    """Streams the changes to keys.
 
     Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
     whole. The changes in different shards are not ordered, even if one transaction made them.
@@ -45,7 +45,7 @@ class WatchStub:
 
 @_typing.type_check_only
 class WatchAsyncStub(WatchStub):
-    """Streams the changes to keys. It requires feature level 10.
+    """Streams the changes to keys.
 
     Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
     whole. The changes in different shards are not ordered, even if one transaction made them.
@@ -59,7 +59,7 @@ class WatchAsyncStub(WatchStub):
     """
 
 class WatchServicer(metaclass=_abc_1.ABCMeta):
-    """Streams the changes to keys. It requires feature level 10.
+    """Streams the changes to keys.
 
     Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
     whole. The changes in different shards are not ordered, even if one transaction made them.

@@ -7,14 +7,31 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from ostraka import aio, locks
+from ostraka import aio
+from ostraka._aio.locks import lock as locks
+from ostraka._blocking.loop_thread import called_here
 from ostraka._blocking.wrapping import Once, Wrapper
-from ostraka._codec import Bytes, Duration
+from ostraka._protocol.codec import Bytes, Duration
 from ostraka.v1.lock_pb2 import LockInfo
 
 
 class LeaseMethods(Wrapper[aio.Lease]):
     """The generated methods of `Lease`."""
+
+    @property
+    def id(self) -> int:
+        """The lease's id. Another process can pass it as `lease=` or to `Client.lease`."""
+        return self._inner.id
+
+    @property
+    def ttl(self) -> float:
+        """The number of seconds for which the lease lives after a renewal."""
+        return self._inner.ttl
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lease has expired or was revoked by someone else, as far as the client knows."""
+        return self._inner.lost
 
     def renew(self) -> float:
         """Reset the lease's remaining time to its TTL. This is needed only after `grant(renew=False)`.
@@ -50,6 +67,32 @@ AnyLock = TypeVar("AnyLock", bound=locks.BaseLock)
 
 class BaseLockMethods(Wrapper[AnyLock]):
     """The generated methods of `BaseLock`."""
+
+    @property
+    def name(self) -> str:
+        """The name of the lock."""
+        return self._inner.name
+
+    @property
+    def token(self) -> int:
+        """The fencing token of the caller's acquisition, which is higher than that of every earlier holder of the lock.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+        """
+        with called_here():
+            return self._inner.token
+
+    @property
+    def fence(self) -> tuple[bytes, int]:
+        """The lock's name and fencing token, which can be passed as `fence=` to a write, even in another process.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+            LockNotOwnedError: The lock was lost.
+        """
+        with called_here():
+            return self._inner.fence
 
     def release(self) -> None:
         """Release the lock, which passes to the next waiter. The release continues if the call is cancelled.
@@ -165,6 +208,17 @@ class LockMethods(Wrapper[aio.Lock]):
 
 class ElectionMethods(Wrapper[aio.Election]):
     """The generated methods of `Election`."""
+
+    @property
+    def fence(self) -> tuple[bytes, int]:
+        """The election's name and the leader's fencing token, which can be passed as `fence=`, even in another process.
+
+        Raises:
+            LockError: This object has not been elected.
+            LockNotOwnedError: The leadership was lost.
+        """
+        with called_here():
+            return self._inner.fence
 
     def proclaim(self, value: Bytes) -> None:
         """Change the value that the election's leader publishes to observers, without giving up the leadership.

@@ -8,9 +8,9 @@ Example:
 
 from __future__ import annotations
 
-from .anomaly import Anomaly, Order, Phenomenon
-from .check import Result, check_lists, check_registers
-from .transaction import Append, ReadList, ReadValue, Step, Transaction, Write
+from ostraka.checking.transactions._anomaly import Anomaly, Order, Phenomenon
+from ostraka.checking.transactions._check import Result, check_lists, check_registers
+from ostraka.checking.transactions._transaction import Append, ReadList, ReadValue, Step, Transaction, Write
 
 __all__ = [
     "Anomaly",

@@ -12,13 +12,27 @@ That order is the witness: replaying it through a model must explain every resul
 
 from __future__ import annotations
 
-from .check import Decided, check_witness
-from .keyspace import Keyspace
-from .model import Model
-from .observation import Observation, Observations, OpenObservation
-from .requests import Answer, Changed, Compare, Count, Delete, Done, Get, Put, Range, Request, Row, Txn, just_after
-from .single_keys import single_key_operations
-from .violation import WitnessViolation
+from ostraka.checking.witness._check import Decided, check_witness
+from ostraka.checking.witness._keyspace import Keyspace
+from ostraka.checking.witness._model import Model
+from ostraka.checking.witness._observation import Observation, Observations, OpenObservation
+from ostraka.checking.witness._requests import (
+    Answer,
+    Changed,
+    Compare,
+    Count,
+    Delete,
+    Done,
+    Get,
+    Put,
+    Range,
+    Request,
+    Row,
+    Txn,
+    just_after,
+)
+from ostraka.checking.witness._single_keys import single_key_operations
+from ostraka.checking.witness._violation import WitnessViolation
 
 __all__ = [
     "Answer",

@@ -1,1 +1,0 @@
-from ostraka._shared.background import *  # noqa: F403

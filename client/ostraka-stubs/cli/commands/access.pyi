@@ -1,1 +1,0 @@
-from ostraka.cli.commands.security.access import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.backup import *  # noqa: F403

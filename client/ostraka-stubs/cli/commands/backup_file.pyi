@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.backup_file import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.balance import *  # noqa: F403

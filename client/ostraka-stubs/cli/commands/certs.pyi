@@ -1,1 +1,0 @@
-from ostraka.cli.commands.security.certs import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.check import *  # noqa: F403

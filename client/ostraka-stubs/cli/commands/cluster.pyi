@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.cluster import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.etcd import *  # noqa: F403

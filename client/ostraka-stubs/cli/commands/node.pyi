@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.node import *  # noqa: F403

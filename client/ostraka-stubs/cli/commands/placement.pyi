@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.placement import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.recover import *  # noqa: F403

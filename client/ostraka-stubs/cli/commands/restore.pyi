@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.restore import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.cli.commands.security.roles import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.status import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.cli.commands.security.tokens import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.unfinished_txns import *  # noqa: F403

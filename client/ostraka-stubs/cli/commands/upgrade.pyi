@@ -1,1 +1,0 @@
-from ostraka.cli.commands.operations.upgrade import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.cli.commands.security.users import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka._devcluster.launcher import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka._devcluster.plan import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka._devcluster.ports import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka._shared.extras import *  # noqa: F403

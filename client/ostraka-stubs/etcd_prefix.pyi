@@ -1,1 +1,0 @@
-from ostraka._shared.etcd_prefix import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka._shared.init_process import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.claims import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.combiner import *  # noqa: F403

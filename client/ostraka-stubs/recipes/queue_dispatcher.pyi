@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.dispatcher import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.head import *  # noqa: F403

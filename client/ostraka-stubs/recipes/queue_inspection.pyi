@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.inspection import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.job import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.keys import *  # noqa: F403

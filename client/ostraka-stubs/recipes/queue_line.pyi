@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.line import *  # noqa: F403

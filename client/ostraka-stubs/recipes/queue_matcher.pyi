@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.matcher import *  # noqa: F403

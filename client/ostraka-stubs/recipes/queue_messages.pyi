@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.messages import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.moves import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.producer import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.puts import *  # noqa: F403

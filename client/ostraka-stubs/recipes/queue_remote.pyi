@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.remote import *  # noqa: F403

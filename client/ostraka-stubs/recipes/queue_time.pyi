@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.cluster_time import *  # noqa: F403

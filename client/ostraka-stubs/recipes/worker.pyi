@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.worker import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.worker_signals import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka.recipes.queue.worker_sources import *  # noqa: F403

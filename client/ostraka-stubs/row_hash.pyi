@@ -1,1 +1,0 @@
-from ostraka._shared.row_hash import *  # noqa: F403

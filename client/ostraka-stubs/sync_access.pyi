@@ -1,1 +1,0 @@
-from ostraka._blocking.access import *  # noqa: F403

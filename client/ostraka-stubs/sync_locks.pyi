@@ -1,1 +1,0 @@
-from ostraka._blocking.locks import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka._blocking.queue import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ostraka._blocking.recipes import *  # noqa: F403

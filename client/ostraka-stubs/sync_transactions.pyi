@@ -1,1 +1,0 @@
-from ostraka._blocking.transactions import *  # noqa: F403

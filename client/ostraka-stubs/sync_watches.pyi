@@ -1,1 +1,0 @@
-from ostraka._blocking.watches import *  # noqa: F403

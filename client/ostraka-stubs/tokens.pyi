@@ -1,1 +1,0 @@
-from ostraka._shared.tokens import *  # noqa: F403

@@ -1,0 +1,796 @@
+"""Distributed locks for asyncio. `ostraka.Client` provides the same locks for threads.
+
+    async with client.lock("orders/17") as lock:
+        await client.put("orders/17/state", "paid")
+
+The client renews a held lock in the background. The lock can still be lost if the process is paused for too long or
+cannot reach the cluster. The cluster then rejects the block's writes (`fencing.py`). `ostraka docs locks`
+shows the user guide.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import math
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from types import TracebackType
+from typing import NamedTuple, Self
+
+from ostraka._aio.locks import fencing
+from ostraka._aio.locks.fencing import LockHold
+from ostraka._core import announcements
+from ostraka._core.leases.acquisition import Acquisition, release
+from ostraka._core.leases.call_site import CallSite
+from ostraka._core.leases.held import HeldLease
+from ostraka._core.leases.keepalive import LeaseKeeper
+from ostraka._core.leases.lease import (
+    DEFAULT_TTL_S,
+    Hold,
+    Leasing,
+    LeasingSource,
+    Lost,
+    describe,
+    getter_of,
+    releasing,
+)
+from ostraka._core.leases.owners import current_actor, is_alive
+from ostraka._core.leases.waits import CancellableWaits, limit_of
+from ostraka._protocol.codec import Bytes, Duration, as_bytes, ms_of, owner_name, seconds_of, ttl_of
+from ostraka._util import process
+from ostraka._util.public import public
+from ostraka.errors import Fenced, LockError, LockNotOwnedError, OstrakaError
+from ostraka.v1.lock_pb2 import LockInfo
+
+__all__ = ["Lock"]
+
+_context_holds: contextvars.ContextVar[tuple[LockHold, ...]] = contextvars.ContextVar("ostraka_holds", default=())
+"""The lock acquisitions made by the current asyncio task and by the tasks that started it."""
+
+
+class Grant(NamedTuple):
+    """The result of a successful acquisition."""
+
+    lease: HeldLease
+    """The lease of the lock in the cluster. Its `key` is that lock's name."""
+    lock_token: int
+    """The token with which the cluster checks a fenced write."""
+    token: int
+    """The token that the program sees. It differs from `lock_token` only for a recipe."""
+
+
+class _Ownership:
+    """The holds of one lock object, and the rules that decide to which of them a call refers.
+
+    A *hold* records one acquisition. Its *actor* is the thread or task that made it, and its *site* is the call of
+    `acquire` or the `with` block. Its *owner* is the actor, or None for all callers if `thread_local` is false.
+
+    The *caller's hold* is the first of these that exists. The last two apply only to tasks, because `gather` and
+    `wait_for` run their arguments in separate tasks.
+
+    1. The hold that the caller owns.
+    2. The newest hold of a task that started the caller.
+    3. A hold of a task that has ended.
+
+    Frameworks move generators between the threads of a pool, so a `with` block can continue in a thread that does not
+    own its hold. Therefore `token`, `fence`, `extend` and `reacquire` fall back to `sole_movable_block`, and the end of
+    a block refers to the first of these:
+
+    1. The newest open block in the same frame.
+    2. The newest open block that the caller has entered.
+    3. The caller's hold.
+    4. The oldest open block.
+    """
+
+    def __init__(self, current_leasing: Callable[[], Leasing]) -> None:
+        self._current_leasing = current_leasing
+        self.by_owner: dict[object, LockHold] = {}
+        """The latest hold of each owner, until it is released."""
+        self._blocks: list[LockHold] = []
+        """The holds of the `with` blocks that have not yet been left, oldest first."""
+        self._inherited_blocks: list[LockHold] = []
+        """The `with` blocks that were open when this process was forked. Leaving one of them releases nothing."""
+
+    def add(self, hold: LockHold) -> None:
+        """Record a hold that the caller has just acquired."""
+        self.by_owner[hold.owner] = hold
+
+    def share(self, hold: LockHold) -> None:
+        """Let callers other than the owner find a new hold, through its `with` block or its task's context."""
+        if hold.site.is_block:
+            discard_holds(self._blocks, lambda block: not block.is_in_use())
+            self._blocks.append(hold)
+        else:  # A block that has released or lost the lock may be acquiring it again.
+            for block in self._blocks.copy():
+                if block.actor is hold.actor:
+                    block.successor = hold
+
+        # The tasks that this one starts inherit its context, and can therefore use the lock.
+        if isinstance(hold.owner, asyncio.Task):
+            # Expired holds are dropped only to keep the context small, so a recent time is as good as the current one.
+            recently = hold.held.validity.renewed_at
+            still_valid = [other for other in _context_holds.get() if other.held.is_valid(recently)]
+            _context_holds.set((*still_valid, hold))
+
+    def remove(self, hold: Hold) -> None:
+        """Take a hold from its owner. If it has a `with` block, that block stays open until it is left."""
+        if self._is_current(hold):
+            del self.by_owner[hold.owner]
+        _context_holds.set(tuple(other for other in _context_holds.get() if other is not hold))
+
+    def disown_after_fork(self) -> None:
+        """Forget all holds, which belong to the parent process, but remember which blocks are open."""
+        for block in self._blocks:
+            block.has_left = True
+        self._inherited_blocks += self._blocks
+        self.by_owner = {}
+        self._blocks = []
+
+    def find(self, caller: object) -> LockHold | None:
+        """Return the caller's hold, if there is one. `caller` is its identity as an owner."""
+        hold = self.by_owner.get(caller)
+        if hold is not None or not isinstance(caller, asyncio.Task):
+            return hold
+
+        for hold in reversed(_context_holds.get()):
+            if self._is_current(hold):  # The context also has the holds of other locks.
+                return hold
+        for hold in self.by_owner.copy().values():
+            if self._is_orphaned(hold):
+                return hold
+        return None
+
+    def _is_current(self, hold: Hold) -> bool:
+        return self.by_owner.get(hold.owner) is hold
+
+    def _is_orphaned(self, hold: LockHold) -> bool:
+        """Return whether the task that owns a hold has ended, and the tasks of this event loop may use that hold."""
+        has_ended = isinstance(hold.owner, asyncio.Task) and hold.owner.done()
+        return has_ended and not self._current_leasing().keeper.is_kept_elsewhere(hold.held)
+
+    def sole_movable_block(self) -> LockHold | None:
+        """Return the unreleased hold of the only open block, if that block may have moved to the caller's thread."""
+        blocks = self._blocks[:]  # Another thread may be changing the list.
+        if len(blocks) == 1 and blocks[0].site.can_move and not blocks[0].is_released:
+            return blocks[0]
+        return None
+
+    def discard_block(self, site: CallSite) -> None:
+        """Forget the block at `site`, whose entry was interrupted."""
+        discard_holds(self._blocks, lambda block: block.site is site)
+
+    def leave_block(self, site: CallSite, own: LockHold | None) -> LockHold | None:
+        """Forget the block that ends at `site`, and return the hold to release. `own` is the caller's hold."""
+        hold = self._hold_of_block(site, own)
+        discard_holds(self._blocks, lambda block: block is hold)
+        if hold is not None:
+            hold.has_left = True
+
+        # If the block has released the lock itself, it may have called `acquire` again. That hold is released instead.
+        if hold is not None and hold.is_released:
+            return own if own is not None and not own.site.is_block else None
+        return hold
+
+    def _hold_of_block(self, site: CallSite, own: LockHold | None) -> LockHold | None:
+        newest_first = self._blocks[::-1]
+        for hold in newest_first:
+            if hold.site.frame == site.frame:
+                return hold
+        for hold in newest_first:
+            if hold.actor is current_actor():
+                return hold
+        if own is not None:
+            return own
+        return next(iter(self._blocks), None)
+
+    def leave_inherited_block(self, site: CallSite) -> bool:
+        """Forget the block that ends at `site`, and return True, if it was entered before this process was forked."""
+        if not self._inherited_blocks or any(block.site.frame == site.frame for block in self._blocks):
+            return False
+        for block in self._inherited_blocks:
+            if block.site.frame == site.frame:
+                self._inherited_blocks.remove(block)
+                return True
+
+        # No frame matches, so the block is the parent's only if this process has entered none.
+        if self._blocks:
+            return False
+        self._inherited_blocks.pop()
+        return True
+
+
+class BaseLock(ABC):
+    """The ownership, renewal and release of a lock, which `Lock` shares with the permits of `ostraka._aio.recipes`.
+
+    `_Ownership` defines the terms *hold*, *actor*, *site* and *owner*, and decides to which hold a call refers.
+    """
+
+    _kind = "lock"
+    """The noun for this object in messages."""
+
+    def __init__(
+        self,
+        leasing: LeasingSource,
+        name: Bytes,
+        timeout: Duration | None,
+        *,
+        blocking: bool,
+        blocking_timeout: Duration | None,
+        thread_local: bool,
+        raise_on_release_error: bool,
+        renew: bool,
+        label: str,
+        on_lost: Lost | None,
+        sleep: float | None = None,
+        fenced_client: object = None,
+    ) -> None:
+        """Create a handle for a named lock without acquiring it. Applications use `Client.lock` instead."""
+        self._current_leasing = getter_of(leasing)
+        self._name = as_bytes(name)
+        if not self._name:
+            raise ValueError(f"the name of a {self._kind} must not be empty")
+        self.timeout = timeout
+        self.sleep = sleep
+        self.blocking = blocking
+        self.blocking_timeout = seconds_of(blocking_timeout)
+        self.thread_local = thread_local
+        self.raise_on_release_error = raise_on_release_error
+        self._renew = renew
+        self._label = label
+        self._on_lost = on_lost
+        self._fenced_client = fenced_client
+        """The client whose writes this object's `with` blocks fence, or None."""
+
+        self._value = b""
+        """The value that the cluster stores with the lock. An election sets it."""
+        self._waits = CancellableWaits()
+        self._failure: OstrakaError | None = None
+        """The last error after which `acquire` is retrying its request, if any."""
+        self._ownership = _Ownership(self._current_leasing)
+
+    def __repr__(self) -> str:
+        state = ""
+        if self:
+            state = ", held"
+        elif self._waits:
+            state = ", waiting"
+        return f"<ostraka {self._kind} {self.name!r}{state}>"
+
+    def __bool__(self) -> bool:
+        """Return whether the caller holds the lock, as far as the client knows. This sends no request."""
+        hold = self._find_hold()
+        return hold is not None and self._is_valid(hold)
+
+    @property
+    def name(self) -> str:
+        """The name of the lock."""
+        return self._name.decode(errors="backslashreplace")
+
+    @property
+    def timeout(self) -> float:
+        """The lock's TTL in seconds. A new value applies from the next `acquire` or `reacquire`."""
+        return self._ttl
+
+    @timeout.setter
+    def timeout(self, seconds: Duration | None) -> None:
+        self._ttl = DEFAULT_TTL_S if seconds is None else ttl_of(seconds, "timeout")
+
+    @property
+    def token(self) -> int:
+        """The fencing token of the caller's acquisition, which is higher than that of every earlier holder of the lock.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+        """
+        return self._require_hold().token
+
+    @property
+    def fence(self) -> tuple[bytes, int]:
+        """The lock's name and fencing token, which can be passed as `fence=` to a write, even in another process.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+            LockNotOwnedError: The lock was lost.
+        """
+        return self._fence_of(self._require_hold())
+
+    def _fence_of(self, hold: LockHold) -> tuple[bytes, int]:
+        if not self._is_valid(hold):
+            raise self._error("was lost", Fenced)
+        return hold.held.key, hold.lock_token
+
+    async def __aenter__(self) -> Self:
+        self._fence_block(await self._enter(CallSite(is_block=True)))
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        fencing.leave(self)
+        with releasing(raises=self.raise_on_release_error and error is None):
+            await self._leave(CallSite())
+
+    async def acquire(
+        self,
+        blocking: bool | None = None,
+        blocking_timeout: Duration | None = None,
+        token: Bytes | None = None,
+        *,
+        sleep: float | None = None,
+    ) -> bool:
+        """Acquire the lock. A blocking call keeps trying during an outage, for as long as `blocking_timeout` allows.
+
+        The lock stays held until it is released, even if the program keeps no reference to it. If the call is cancelled
+        or interrupted, the lock is not held.
+
+        Args:
+            blocking: If false, do not wait for another holder. The default is the lock's `blocking`.
+            blocking_timeout: The maximum number of seconds to wait. With 0 or less, the call makes one attempt. The
+                default is the lock's `blocking_timeout`.
+            token: Identifies this holder in listings, in place of the lock's `label`. It is not the fencing token.
+            sleep: Accepted for compatibility with redis-py. It has no effect, because waiters do not poll.
+
+        Returns:
+            True if the lock was acquired, or False if it was not free in time.
+
+        Raises:
+            LockError: The caller already holds the lock and would wait for itself.
+            WaitCancelled: `cancel` was called during the wait.
+            Retryable: The cluster was unavailable until the time ran out.
+            OutcomeUnknown: The request got no response in time. If it was granted, the lock is released or expires.
+        """
+        return await self._acquire(CallSite(), blocking, blocking_timeout, token)
+
+    def cancel(self) -> None:
+        """End the waits of all threads and tasks that are acquiring this object. Each of them raises `WaitCancelled`.
+
+        Any thread, task or signal handler can call this method, and it does not block. It affects neither a holder nor
+        a wait that starts later.
+        """
+        self._waits.cancel()
+
+    async def release(self) -> None:
+        """Release the lock, which passes to the next waiter. The release continues if the call is cancelled.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+            LockNotOwnedError: The lock was lost before this call.
+            Retryable, OutcomeUnknown: The cluster was unavailable. The lock is no longer renewed, and expires.
+        """
+        await self._release_hold(self._find_hold())
+
+    async def extend(self, additional_time: Duration, replace_ttl: bool = False) -> bool:
+        """Extend the time that remains until the lock expires.
+
+        Args:
+            additional_time: The number of seconds to add.
+            replace_ttl: If true, set the remaining time to `additional_time` instead of adding to it.
+
+        Returns:
+            Always True.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+            LockNotOwnedError: The lock was lost.
+        """
+        additional_time = seconds_of(additional_time)
+        if not additional_time >= 0:
+            raise ValueError(f"additional_time must be 0 or more seconds; got {additional_time}")
+        return await self._extend(ms_of(additional_time), add=not replace_ttl)
+
+    async def reacquire(self) -> bool:
+        """Reset the time that remains until the lock expires to the lock's `timeout`.
+
+        Returns:
+            Always True.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+            LockNotOwnedError: The lock was lost.
+        """
+        return await self._extend(ms_of(self._ttl), add=False)
+
+    async def owned(self) -> bool:
+        """Ask the cluster whether the caller holds the lock.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
+        hold = self._find_hold()
+        if hold is None:
+            return False
+        info = await describe(self._leasing, hold.held.key)
+        return info.holder.token == hold.lock_token
+
+    # -- ownership
+
+    @property
+    def _leasing(self) -> Leasing:
+        return self._current_leasing()
+
+    def _check_loop(self, hold: Hold) -> None:
+        self._leasing.keeper.check_not_elsewhere(hold.held, f"{self._kind} {self.name!r}")
+
+    def _restart_in_child(self) -> None:
+        """Give up the parent's holds. `transport.process` calls this in the child after a fork."""
+        self._ownership.disown_after_fork()
+
+    @property
+    def _holds(self) -> dict[object, LockHold]:
+        """The current hold of each owner. A permit, which an owner can hold several times, restores earlier ones."""
+        return self._ownership.by_owner
+
+    def _me(self) -> object:
+        """Return the caller's identity as an owner of this lock: its thread or task, or None without `thread_local`."""
+        return current_actor() if self.thread_local else None
+
+    def _find_hold(self) -> LockHold | None:
+        """Return the record of the caller's acquisition of this lock, or None if there is none."""
+        return self._ownership.find(self._me())
+
+    def _all_holds(self) -> list[LockHold]:
+        """Return the records of the acquisitions of all threads and tasks."""
+        return list(self._holds.copy().values())
+
+    def _require_hold(self) -> LockHold:
+        """Return the caller's hold, or that of a block that may have moved to it. Raises LockError if there is none."""
+        hold = self._find_hold()
+        if hold is None:
+            hold = self._ownership.sole_movable_block()
+        if hold is None:
+            raise self._error("is not held by this thread or task: acquire it first")
+        return hold
+
+    def _is_valid(self, hold: Hold) -> bool:
+        return not self._leasing.is_closed and hold.held.is_valid(self._leasing.clock.now())
+
+    def _error(self, problem: str, kind: type[LockError] = LockError) -> LockError:
+        return kind(f"{self._kind} {self.name!r} {problem}", lock_name=self.name)
+
+    # -- detecting a caller that would wait for itself
+
+    @abstractmethod
+    def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
+        """Raise LockError if acquiring the lock would deadlock, because the caller itself holds the lock.
+
+        A subclass selects the holds that could block the caller, including those of the client's other objects, which
+        are in `Leasing.holds`. `_is_stuck_behind` decides for each of them.
+        """
+
+    def _is_excluded_by_own(self) -> bool:
+        """Return whether a call that does not wait can fail without a request, because the caller holds the lock."""
+        return False
+
+    def _is_stuck_behind(self, hold: Hold, site: CallSite, *, has_limit: bool) -> bool:
+        """Return whether it is an error for the call at `site` to wait for `hold`, because the caller itself has it."""
+        is_held = not hold.is_released and self._is_valid(hold) and hold.is_in_use()
+        if not is_held or hold.actor is not current_actor():
+            return False
+
+        is_same_object = hold is self._holds.get(self._me())
+        if not self._depends_on_caller(hold, site, is_same_object=is_same_object):
+            return False
+
+        # A wait with a time limit cannot hang, so only a repeated call by this object's owner is an error.
+        if has_limit:
+            return is_same_object and self.thread_local
+        return True
+
+    @staticmethod
+    def _depends_on_caller(hold: Hold, site: CallSite, *, is_same_object: bool) -> bool:
+        """Return whether a hold that the caller has acquired would last for as long as the caller waits at `site`.
+
+        `is_same_object` says whether the hold was acquired through the lock object on which the caller would wait.
+        """
+        if hold.site.is_block:
+            if isinstance(hold.actor, asyncio.Task) and not hold.site.is_in_generator:
+                return True  # The task is inside the `with` block, which it cannot leave while it waits.
+            # The block may belong to an unrelated job on the same pool thread, which another thread can resume.
+            return hold.site.encloses(site)
+
+        if hold.owner is not None:
+            return True  # The hold comes from `acquire` with `thread_local`, so only the caller can release it.
+        # Without `thread_local`, any thread can release the hold. Only a repeated call on one object counts.
+        return is_same_object and (not hold.site.can_move or hold.site.encloses(site))
+
+    # -- acquiring
+
+    @abstractmethod
+    def _acquisition(self, label: str, limit: float, *, queues: bool) -> Acquisition[Grant]:
+        """Return the object that sends the requests for one call of `acquire`."""
+
+    async def _enter(self, site: CallSite) -> LockHold:
+        if not await self._acquire(site):
+            raise self._not_free()
+        return self._holds[self._me()]
+
+    def _fence_block(self, hold: LockHold) -> None:
+        """Fence the writes of the block that the calling thread or task has just entered, unless that is turned off."""
+        if self._fenced_client is not None:
+            fencing.enter(self, hold)
+
+    def _not_free(self) -> LockError:
+        return self._error("was not free within the time specified: try again, or increase blocking_timeout")
+
+    async def _acquire(
+        self,
+        site: CallSite,
+        blocking: bool | None = None,
+        blocking_timeout: Duration | None = None,
+        token: Bytes | None = None,
+    ) -> bool:
+        """Implement `acquire` for the call at `site`. As there, `token` is the holder's label."""
+        blocking = self.blocking if blocking is None else blocking
+        limit = limit_of(self.blocking_timeout if blocking_timeout is None else blocking_timeout, "blocking_timeout")
+        if blocking:
+            self._check_not_own(site, has_limit=limit < math.inf)
+        elif self._is_excluded_by_own():
+            return False
+
+        label = self._label if token is None else as_bytes(token).decode(errors="backslashreplace")
+        acquisition = self._acquisition(label, limit if blocking else 0.0, queues=blocking)
+        try:
+            with self._leasing.caller.meter.timing("lock_acquire"):
+                async with self._waits.cancellable(self._kind, self.name):
+                    grant = await acquisition.run()
+            if grant is None:
+                return False
+            self._begin(site, grant)
+        except BaseException:
+            # The caller will not release the lock, although it may have been granted just before the interruption.
+            acquisition.withdraw()
+            await self._undo(site)
+            raise
+        return True
+
+    def _begin(self, site: CallSite, grant: Grant) -> None:
+        """Record that the lock was acquired, and start to renew or watch its lease."""
+        process.restart_after_fork(self)
+        leasing = self._leasing
+        me = self._me()
+        lease = grant.lease
+        hold = LockHold(
+            owner=me, actor=current_actor(), held=lease, token=grant.token, site=site, lock_token=grant.lock_token
+        )
+
+        # The keeper stops renewing once the program can no longer release the lock.
+        lease.in_use = _releasability_check(me, self) if site.is_open is None else site.is_open
+        name = f"{self._kind} {self.name!r}"
+        lease.on_lost = leasing.reporter(self._on_lost, self, name, kind="lock", is_renewed=self._renew)
+
+        self._ownership.add(hold)
+        if announcements.observers:  # The test kit ends the holds that a test leaves behind.
+            announcements.announce(hold, partial(_abandon_hold, weakref.ref(self), leasing.keeper), leasing.caller)
+        self._ownership.share(hold)
+
+        if self._renew:
+            _start_renewal(leasing, hold)
+        else:
+            leasing.keeper.leave(lease, reports_loss=self._on_lost is not None)
+
+    async def _undo(self, site: CallSite) -> None:
+        """Release the lock in the background if the interrupted call at `site` has acquired it.
+
+        This never suspends. It is a coroutine so that the blocking client's portal can start it on the event loop.
+        """
+        self._ownership.discard_block(site)
+        for hold in self._holds.copy().values():
+            if hold.site is site:
+                self._forget(hold)
+                self._leasing.begin(self._release(hold))
+
+    # -- releasing
+
+    async def _leave(self, site: CallSite) -> None:
+        """Release the lock for the `with` block that is being left, which another thread or task may have entered."""
+        if self._ownership.leave_inherited_block(site):
+            return
+        hold = self._ownership.leave_block(site, own=self._find_hold())
+        await self._release_hold(hold)
+
+    async def _release_hold(self, hold: Hold | None) -> None:
+        if hold is None:
+            raise self._error("cannot be released, because it is not held by this thread or task")
+        self._check_loop(hold)
+        with self._leasing.caller.meter.timing("lock_release"):
+            try:
+                self._forget(hold)
+                released = await self._release(hold)
+            except OstrakaError:
+                raise
+            except BaseException:
+                # The call was interrupted. The release continues, so that the next waiter need not wait for the TTL.
+                self._forget(hold)  # An exception from a signal handler may have cut the first call short.
+                self._leasing.begin(self._release(hold))
+                raise
+            if not released:
+                self._leasing.keeper.lose(hold.held)
+                raise self._error("was lost before it was released", LockNotOwnedError)
+
+    def _forget(self, hold: Hold) -> None:
+        """Stop renewing an acquisition of the lock that is about to be released."""
+        hold.is_released = True
+        hold.held.keeps_alive = None
+        self._leasing.keeper.drop(hold.held)
+        self._ownership.remove(hold)
+
+    async def _release(self, hold: Hold) -> bool:
+        return await release(self._leasing, hold.held.key, hold.held.id)
+
+    async def _extend(self, ttl_ms: int, *, add: bool) -> bool:
+        hold = self._require_hold()
+        self._check_loop(hold)
+
+        # A lock that is reported lost, before or during the renewal, stays lost even if the cluster still has it.
+        lease = hold.held
+        remaining_s = 0.0
+        if not lease.is_lost:
+            remaining_s = await self._leasing.call().renew(lease, ttl_ms, add=add)
+        if not remaining_s or lease.is_lost:
+            if not hold.is_released:
+                self._leasing.keeper.lose(lease)
+            raise self._error("cannot be extended, because it was lost", LockNotOwnedError)
+        return True
+
+
+@public("ostraka.aio")
+class Lock(BaseLock):
+    """A named lock that has at most one holder in the whole cluster. Get one from `Client.lock`.
+
+    Waiters get the lock in the order of their requests. One object can be shared: each thread or task that acquires it
+    is a separate owner, unless `thread_local` is false. With asyncio, tasks that an owner starts can use its lock.
+    `bool(lock)` is true while the caller holds the lock, as far as the client knows.
+
+    Example:
+        async with client.lock("orders/17", blocking_timeout=5) as lock:
+            await client.put("orders/17/state", "paid")
+
+    The block fences the client's writes, so they raise `Fenced` and are not applied once the lock is lost.
+    Entering the block raises `LockError` if the lock is not acquired in time. Leaving it raises the same exceptions as
+    `release`, unless the block itself raised an exception or `raise_on_release_error` is false.
+
+    Attributes:
+        sleep, blocking, blocking_timeout, thread_local, raise_on_release_error: The arguments of `Client.lock`.
+    """
+
+    async def locked(self) -> bool:
+        """Ask the cluster whether anyone holds the lock.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
+        return (await self.info()).HasField("holder")
+
+    async def contenders(self) -> list[str]:
+        """List the lock's holder and the first 100 clients that are waiting for it.
+
+        Returns:
+            The label of each one, or its `host:pid`, starting with the holder. A client that sent neither is "unknown".
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
+        info = await self.info()
+        owners = list(info.waiters)
+        if info.HasField("holder"):
+            owners.insert(0, info.holder)
+        return [owner_name(owner.by) for owner in owners]
+
+    async def release_by_force(self, reason: str = "") -> bool:
+        """Release the lock, regardless of who holds it.
+
+        The former holder's fenced writes are rejected immediately. It learns of the loss at its next renewal.
+
+        Args:
+            reason: A text for the log of the node that leads the lock's shard.
+
+        Returns:
+            True if the lock was held.
+
+        Raises:
+            Retryable: The cluster was unavailable, and the lock was not released.
+            OutcomeUnknown: No response arrived, so the lock may have been released.
+        """
+        any_owner = 0
+        return await release(self._leasing, self._name, any_owner, reason)
+
+    async def info(self) -> LockInfo:
+        """Describe the lock.
+
+        Returns:
+            An `ostraka.v1.LockInfo` message with the holder, the waiters and the most recent holders.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
+        return await describe(self._leasing, self._name)
+
+    def _acquisition(self, label: str, limit: float, *, queues: bool) -> Acquisition[Grant]:
+        return _LockAcquisition(self, label, limit, queues=queues)
+
+    def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
+        hold: Hold | None = self._holds.get(self._me())
+        if hold is None or not self._is_valid(hold):
+            hold = self._leasing.holds.get(self._name)  # The caller may hold the lock through another object.
+        if hold is not None and self._is_stuck_behind(hold, site, has_limit=has_limit):
+            raise self._error("is already held by this thread or task, which would wait for itself: release it first")
+
+    def _is_excluded_by_own(self) -> bool:
+        own = self._holds.get(self._me())
+        return own is not None and self._is_valid(own)
+
+
+class _LockAcquisition(Acquisition[Grant]):
+    """Sends and retries the requests for one call of `Lock.acquire`."""
+
+    def __init__(self, lock: Lock, label: str, limit: float, *, queues: bool) -> None:
+        super().__init__(lock._leasing, lock._name, lock.timeout, label, limit, queues=queues)
+        self._lock = lock
+
+    async def _attempt(self) -> Grant | None:
+        taken = await self._take_lock(self._lock._value)
+        if taken is None:
+            return None
+        lease, token = taken
+        return Grant(lease, lock_token=token, token=token)
+
+    def _report(self, failure: OstrakaError | None) -> None:
+        self._lock._failure = failure
+
+
+def valid_until(lock: BaseLock) -> float:
+    """Return the time on the client's clock before which the caller's lock cannot expire, or 0 if it has none."""
+    hold = lock._find_hold()
+    return 0.0 if hold is None else min(copy.validity.until for copy in hold.held.copies())
+
+
+def acquisition_failure(lock: BaseLock) -> OstrakaError | None:
+    """Return the last error after which `lock.acquire` is retrying its request, if there is one."""
+    return lock._failure
+
+
+def fences_behind(locks: Sequence[BaseLock]) -> list[tuple[bytes, int]]:
+    """Return the name and token of the caller's acquisitions of these locks, or of all owners' if it has none."""
+    found = [lock._find_hold() for lock in locks]
+    holds = [hold for hold in found if hold is not None]
+    if not holds:
+        holds = [hold for lock in locks for hold in lock._all_holds()]
+    return [(hold.held.key, hold.lock_token) for hold in holds]
+
+
+def discard_holds(holds: list[LockHold], condition: Callable[[LockHold], bool]) -> None:
+    """Remove the holds that meet a condition. The list is changed in place, because another thread may append."""
+    for hold in filter(condition, holds.copy()):
+        with suppress(ValueError):
+            holds.remove(hold)
+
+
+def _start_renewal(leasing: Leasing, hold: LockHold) -> None:
+    """Renew the lease of a hold in the background, and make the hold known to the client's other lock objects."""
+    lease = hold.held
+    leasing.holds[lease.key] = hold
+    # That mapping is weak, and the program may keep no reference to the lock, so the lease keeps the hold alive. The
+    # program may mean to hold the lock until it exits, and ending it early would admit a second holder.
+    lease.keeps_alive = hold
+    leasing.keeper.keep(lease)
+
+
+def _abandon_hold(reference: Callable[[], BaseLock | None], keeper: LeaseKeeper, hold: LockHold) -> None:
+    """End an unreleased acquisition without a request. A `with` block that is still open notices the loss."""
+    if not hold.is_released:
+        keeper.end(hold.held)
+        lock = reference()
+        if lock is not None and not hold.site.is_block:
+            lock._forget(hold)
+
+
+def _releasability_check(owner: object, lock: BaseLock) -> Callable[[], bool]:
+    """Return a function that checks whether the program can still release the lock that `owner` has acquired."""
+    if isinstance(owner, asyncio.Task):  # Once the owner has ended, any task with the lock object can release the lock.
+        its_lock = weakref.ref(lock)
+        return lambda: not owner.done() or its_lock() is not None
+    return lambda: is_alive(owner)

@@ -1,0 +1,168 @@
+"""The methods of the asyncio client that create watches, subscriptions and caches."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Literal
+
+from ostraka._aio.cache.cache import Cache
+from ostraka._aio.cache.saved import Track
+from ostraka._aio.watches.watch import Subscription, Watch, watch_request
+from ostraka._core.state.base import BaseClient
+from ostraka._protocol.codec import Bytes, Duration
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import Event
+from ostraka._util.call_forms import rejects_positional_prefix
+
+
+class WatchMethods(BaseClient):
+    """The part of the client that follows the changes to keys."""
+
+    @rejects_positional_prefix
+    def watch(
+        self,
+        key: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        after: int | Position | None = None,
+        until: int | Position | None = None,
+        initial: bool = False,
+        prev_kv: bool = False,
+        only: Literal["put", "delete"] | None = None,
+        timeout: Duration | None = None,
+    ) -> Watch:
+        """Watch one key, the keys in [key, end), or all keys with a prefix.
+
+        The watch delivers each change exactly once, and the changes to one key in order. It continues through leader
+        changes, splits and outages. By default it starts after every write that has been acknowledged.
+
+        Args:
+            key: The key, or the start of the range. Pass a single key that ends in `/` by name.
+            end: The end of the range, which is excluded.
+            prefix: Watch all keys that start with this, instead of `key` and `end`. An empty prefix watches all keys.
+            after: Deliver the changes after this position, such as a saved `watch.position`. A revision number is
+                enough if the keys were in one shard at that revision.
+            until: End the watch at this position or revision, which must not be in the future. It requires `after`.
+            initial: If true, first deliver the keys that exist at the start, as puts.
+            prev_kv: If true, each event also has the key's previous value, as `prev`.
+            only: Deliver only "put" events or only "delete" events.
+            timeout: The time limit in seconds for each request that starts the watch. To limit the wait for events,
+                use `Watch.poll` or `Watch.events`.
+
+        Returns:
+            An iterator over the events. Its `position` is where a later watch can resume.
+
+        Raises:
+            Compacted: The cluster no longer keeps the changes after `after`. The iteration also raises this if the
+                consumer falls behind by more than the history, or if another cluster replaces the watched one.
+            FutureRevision: `after` or `until` does not exist yet.
+            Overloaded: The nodes already serve their maximum number of watches.
+            Retryable: The cluster did not respond in time, so the watch has not started.
+
+        Example:
+            async with client.watch(prefix="flags/", initial=True) as watch:
+                async for event in watch:
+                    print(event.kind, event.key, event.value)
+        """
+        request = watch_request(key, end, prefix, after, until, only, initial=initial, prev_kv=prev_kv)
+        return Watch(self._current_watching, request, self._core.seconds(timeout))
+
+    @rejects_positional_prefix
+    def on_change(
+        self,
+        key: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        after: int | Position | None = None,
+        initial: bool = False,
+        prev_kv: bool = False,
+        only: Literal["put", "delete"] | None = None,
+        on_error: Callable[[Exception], object] | None = None,
+        start_in_background: bool = False,
+        timeout: Duration | None = None,
+    ) -> Callable[[Callable[[Event], object]], Subscription]:
+        """Decorate a function so that it is called in the background with each event of a watch.
+
+        The calls are made one at a time and in order. An exception in the function is logged, and the watch continues.
+        The other arguments and the exceptions are those of `watch`.
+
+        A denial, a compaction or a new cluster never ends the subscription unnoticed:
+
+        - With `initial=True`, it always recovers. If its position is lost, it delivers the current state again.
+        - Otherwise it ends with the error if it has `on_error`, `after` or a caller in `Subscription.wait`.
+        - With none of these, it recovers. If its position is lost, it delivers a put for each key that differs now.
+
+        A delete follows for each key that has disappeared, except in a new cluster. Its `prev` is the last version that
+        the subscription has seen. A subscription that can recover therefore lists its keys at the start, and keeps them
+        in memory, with `prev_kv` also their values.
+
+        Args:
+            on_error: Called with the error that ends the subscription, such as `Compacted`. Every fault is logged, but
+                one from which the subscription recovers is not passed to this function.
+            start_in_background: If true, do not wait for the cluster, and keep trying to start during an outage instead
+                of reporting a `Retryable` error. Also pass `initial` or `after`, or the changes before the start are
+                missed. `Subscription.started` waits for the start.
+
+        Returns:
+            A decorator. It starts the watch, and replaces the function with a `Subscription` that can stop it.
+
+        Example:
+            @client.on_change(prefix="flags/")
+            def log_change(event):
+                print(event.kind, event.key)
+        """
+        watch = partial(self.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only)
+        watch(timeout=timeout)  # This validates the arguments now, and sends nothing.
+        return lambda function: Subscription(
+            watch(timeout=timeout), function, on_error, keeps_trying=start_in_background
+        )
+
+    @rejects_positional_prefix
+    def cache(
+        self,
+        key: Bytes | None = None,
+        end: Bytes | None = None,
+        *,
+        prefix: Bytes | None = None,
+        start_in_background: bool = False,
+        fallback_file: str | os.PathLike[str] | None = None,
+        timeout: Duration | None = None,
+        _track: Track | None = None,
+    ) -> Cache:
+        """Load one key, a range or a prefix into a read-only mapping that a watch keeps up to date.
+
+        The other arguments are those of `watch`. `timeout` also applies to each page that is loaded.
+
+        Args:
+            start_in_background: If true, do not wait for the cluster, and keep trying to load the keys during an
+                outage. Until they are loaded, every read raises a `Retryable` error. The first read of a blocking cache
+                waits for the load, unless the cluster does not respond within 1 second. `Cache.sync` also waits for it.
+            fallback_file: A file in which the cache keeps a copy of its keys. The cache serves that copy if the first
+                load fails, or if the cluster does not respond within 1 second. Awaiting an asyncio cache then includes
+                that wait, also with `start_in_background`. Processes can share the file.
+
+        Returns:
+            The mapping from keys to values. Reading it sends no request.
+
+        Raises:
+            NotUpgraded, Overloaded, Retryable: The keys could not be loaded, as in `watch`, and there is no saved copy.
+
+        Example:
+            flags = await client.cache(prefix="flags/")
+            if flags.get("flags/dark-mode") == b"on":
+                print("dark mode is on")
+        """
+        request = watch_request(key, end, prefix, after=None, until=None, only=None, initial=True, prev_kv=False)
+        seconds = self._core.seconds(timeout)
+        return Cache(
+            self._current_watching,
+            request,
+            seconds,
+            in_background=start_in_background,
+            track=_track,
+            fallback_file=fallback_file,
+        )

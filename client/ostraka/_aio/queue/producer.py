@@ -1,0 +1,84 @@
+"""Adds jobs through the service `ostraka.v1.Queue`, for a user who may only produce."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, TypeVar
+
+from ostraka._aio.queue.puts import due_ms_of
+from ostraka._aio.store import Store
+from ostraka._core.announcements import announce_assignment
+from ostraka._core.state.base import core_of
+from ostraka._protocol.codec import Duration, Fences, delay_of, fenced, ms_of
+from ostraka._protocol.queue_keys import Keys
+from ostraka._transport import Method
+from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
+from ostraka.txn import Enqueue
+from ostraka.v1.queue_pb2 import PutFencedJobRequest, PutJobRequest, PutJobResponse
+
+PUT: Final = Method("/ostraka.v1.Queue/Put", PutJobResponse)
+PUT_FENCED: Final = Method("/ostraka.v1.Queue/PutFenced", PutJobResponse)
+
+Result = TypeVar("Result")
+
+
+class Producer:
+    """Chooses how one queue object adds jobs. Writing the keys is preferred, because it is batched and retried."""
+
+    def __init__(self, client: Store, keys: Keys) -> None:
+        self._client = client
+        self._keys = keys
+        self._needs_service = False
+        """Whether the service has added a job after a denial. Later calls then use it immediately."""
+
+    async def add(
+        self,
+        jobs: Sequence[Enqueue],
+        fence: Fences,
+        timeout: Duration | None,
+        directly: Callable[[], Awaitable[Result]],
+        result_of: Callable[[list[PutJobResponse]], Result],
+    ) -> Result:
+        """Add jobs by calling `directly`. If that is denied, use the service, whose responses `result_of` converts."""
+        core = core_of(self._client)
+        if not self._needs_service:
+            with suppress(PermissionDenied):
+                return await directly()
+
+        # Writing the keys has been denied, now or in an earlier call.
+        method = PUT if fence is None else PUT_FENCED
+        request_of = _request_of if fence is None else partial(_fenced_request_of, fence)
+        responses = list[PutJobResponse]()
+        try:
+            for job in jobs:
+                seconds = core.seconds(timeout)
+                response = await core.caller.call_leader(
+                    method, partial(request_of, job), self._keys.jobs, write=True, timeout=seconds
+                )
+                responses.append(response)
+                announce_assignment(self, "_needs_service")
+                self._needs_service = True
+        except OstrakaError as error:
+            if not responses:
+                raise error from None
+            progress = f"put_many has added at least the first {len(responses):,} of its {len(jobs):,} jobs"
+            raise OutcomeUnknown(f"{progress}; then {error.what}: {error.why}") from error
+        return result_of(responses)
+
+
+def _fenced_request_of(fence: Fences, job: Enqueue) -> PutFencedJobRequest:
+    return PutFencedJobRequest(put=_request_of(job), fences=fenced(fence).fenced.fences)
+
+
+def _request_of(job: Enqueue) -> PutJobRequest:
+    request = PutJobRequest(queue=job.queue, value=job.value, deduplication_key=job.key or b"")
+    if job.at is not None:
+        request.at_unix_ms = due_ms_of(job.at)
+        return request
+
+    delay = delay_of(job.delay or 0)
+    if delay:
+        request.delay_ms = ms_of(delay)
+    return request

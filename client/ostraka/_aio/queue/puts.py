@@ -1,0 +1,411 @@
+"""Adds jobs to queues, by replacing each `Enqueue` of a transaction with the puts that it stands for.
+
+A *marker* is the key that records which unfinished job has a deduplication key. That job is the *holder*, and the
+marker's value is the job's own key.
+
+The ids are assigned beforehand. The markers of deduplication keys are read beforehand too, and the transaction gets
+*guards*: compares that those reads still hold. If a guard is false, nothing is executed, and the reads are repeated.
+
+The increment that assigns the ids is a separate write, so concurrent puts and transactions never conflict on the
+counter. A client keeps no stock of ids for later calls, because that would break the order of the jobs.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, Final, NamedTuple, cast
+
+from ostraka._aio.queue.cluster_time import after_ms, estimate_ms
+from ostraka._aio.queue.moves import all_of
+from ostraka._aio.store import KeyStore
+from ostraka._core.calls.reservations import CommitCompares
+from ostraka._core.state.base import core_of
+from ostraka._protocol.codec import Bytes, Duration, Fences, at_ms_of, delay_of, reusable_fence
+from ostraka._protocol.queue_keys import Entry, Keys
+from ostraka._protocol.values import TxnResult
+from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown, PermissionDenied, Retryable, TooLarge
+from ostraka.txn import Compare, Enqueue, Increment, Operation, Put, Txn, absent, exists, value
+
+BATCH_OPERATIONS: Final = 128
+"""The operations in one transaction of `put_many`. It is the number that a node allows by default."""
+BATCH_BYTES: Final = 512 << 10
+"""The size of the values in one transaction of `put_many`, unless it has only one job."""
+
+
+class PutCall:
+    """The requests that precede or make one write, which share its deadline."""
+
+    def __init__(self, client: KeyStore, timeout: Duration | None) -> None:
+        self.client = client
+        self.core = core_of(client)
+        self._deadline = self.core.deadline(timeout)
+
+    def left(self) -> float:
+        """Return the seconds until the deadline. Raises Retryable if there are none."""
+        seconds = self._deadline - self.core.clock.now()
+        if seconds <= 0:
+            raise self.core.caller.timed_out("the job could not be added in time")
+        return seconds
+
+    async def assign(self, keys: Keys, count: int) -> int:
+        """Reserve consecutive job ids, and return the first."""
+        try:
+            last = await self.client.increment(keys.counter, count, timeout=self.left())
+        except (OutcomeUnknown, AnswerLost) as error:  # An unused id is harmless.
+            raise Retryable(f"{keys} did not assign an id to the job: {error.why}") from error
+        return last - count + 1
+
+    async def record_denial(self, jobs: Iterable[Enqueue]) -> None:
+        """Have the audit log record that these jobs were denied, if the Queue service cannot add them instead.
+
+        A node does not record the denial of a producer's first step, because the SDK usually calls that service next.
+        This transaction needs the same permission, and its denial is recorded. It has no compares, so its `otherwise`
+        branch never runs.
+        """
+        names = dict.fromkeys(job.queue for job in jobs)
+        if names:
+            increments = [Increment(Keys(name).counter) for name in names]
+            with suppress(OstrakaError):
+                await self.client.txn([], otherwise=increments, timeout=self.left())
+
+    async def place(self, keys: Keys, job: Enqueue, job_id: int) -> bytes:
+        """Return the key of a new job."""
+        key = job.key or b""
+        delay = delay_of(job.delay or 0)
+        if not delay and job.at is None:
+            return keys.ready(Entry(job_id, estimate_ms(self.core), key=key))
+        if job.at is None:
+            due_ms = await after_ms(self.core, delay, self.left())
+            return keys.delayed(Entry(job_id, due_ms, key=key))
+
+        # Reading the time also rejects a cluster that has none, and in which the job would never become due.
+        now_ms = await after_ms(self.core, delay, self.left())
+        due_ms = due_ms_of(job.at)
+
+        # `now_ms` is an upper bound. Only a time that a node has reported shows that the job is already due.
+        reading = self.core.caller.router.time_reading
+        if reading is not None and due_ms <= reading.unix_ms:
+            return keys.ready(Entry(job_id, now_ms, key=key))
+        return keys.delayed(Entry(job_id, due_ms, key=key))
+
+    async def holder(self, keys: Keys, key: bytes) -> tuple[int | None, list[Compare]]:
+        """Return the id of the unfinished job with a deduplication key, if any, and the guards of that result."""
+        marker = keys.marker(key)
+        found = await self.client.get(marker, timeout=self.left())
+        if found is None:
+            return None, [absent(marker)]
+
+        # The marker counts only if its job exists, because the workers of 0.3 left markers behind.
+        guard = value(marker) == found.value
+        job_key = found.value
+        if await self.client.txn([exists(job_key)], timeout=self.left()):
+            return keys.entry(job_key).id, [guard, exists(job_key)]
+        return None, [guard, absent(job_key)]
+
+
+def due_ms_of(at: datetime) -> int:
+    """Return a time in Unix milliseconds. It is rounded up, so that a job is never due early."""
+    has_fraction = at.microsecond % 1000 != 0
+    return at_ms_of(at) + (1 if has_fraction else 0)
+
+
+def index_puts(keys: Keys, place: bytes) -> list[Put]:
+    """Return the put that indexes a new job by its id, if the job is delayed."""
+    index = keys.index(place)
+    return [Put(*index)] if index else []
+
+
+def enqueued(operations: Iterable[Operation[Any]]) -> Iterator[Enqueue]:
+    """Yield each `Enqueue` among the operations, including those of nested transactions."""
+    for operation in operations:
+        if isinstance(operation, Enqueue):
+            yield operation
+        elif isinstance(operation, Txn) and operation.enqueues:
+            yield from enqueued(operation.then + operation.otherwise)
+
+
+async def execute(
+    client: KeyStore,
+    txn: Txn,
+    fence: Fences,
+    timeout: Duration | None,
+    *,
+    freed: Sequence[bytes] = (),
+    reservation: int | None = None,
+) -> TxnResult:
+    """Execute a transaction that may add jobs.
+
+    `freed` has the markers of jobs that the same transaction acknowledges. `reservation` is set if the
+    transaction is the commit of a transaction function (`_core/calls/reservations.py`).
+    """
+    call = PutCall(client, timeout)
+    try:
+        result, _ = await _execute(call, txn, fence, freed, reservation, may_omit_index=True)
+    except PermissionDenied:
+        await call.record_denial(enqueued([txn]))
+        raise
+    return result
+
+
+async def get_or_put(client: KeyStore, job: Enqueue, fence: Fences, timeout: Duration | None) -> tuple[int, bool]:
+    """Add a job unless its deduplication key is in use. Return the id, and whether the job is new."""
+    result, plan = await _execute(PutCall(client, timeout), Txn(then=[job]), fence)
+    return result[job], plan.has_new_jobs
+
+
+def jobs_of(
+    queue: bytes, values: Iterable[Bytes], keys: Iterable[Bytes] | None, delay: Duration | None, at: datetime | None
+) -> list[Enqueue]:
+    """Convert the arguments of `Queue.put_many`. Raises TypeError or ValueError."""
+    if isinstance(values, Bytes) or isinstance(keys, Bytes):
+        raise TypeError("values and keys must be lists or other iterables, not single strings: use put() for one job")
+    if keys is None:
+        return [Enqueue(queue, content, delay=delay, at=at) for content in values]
+
+    values = list(values)
+    keys = list(keys)
+    if len(keys) != len(values):
+        raise ValueError(f"keys must have one key for each of the {len(values)} values; got {len(keys)}")
+    return [Enqueue(queue, content, delay=delay, at=at, key=key) for content, key in zip(values, keys, strict=True)]
+
+
+async def put_many(client: KeyStore, jobs: Sequence[Enqueue], fence: Fences, timeout: Duration | None) -> list[int]:
+    """Add jobs with one transaction after another, and return their ids.
+
+    Concurrent transactions could be applied out of order, and a failure would leave gaps.
+    """
+    fence = reusable_fence(fence)
+    ids: list[int] = []
+    has_markers = any(job.key for job in jobs)
+    has_index = any(job.delay or job.at for job in jobs)
+    jobs_max = BATCH_OPERATIONS // (1 + has_markers + has_index)  # Each of these is a further put.
+    while len(ids) < len(jobs):
+        batch = _cut_to_size(jobs[len(ids) : len(ids) + jobs_max])
+        try:
+            done, _ = await _execute(PutCall(client, timeout), Txn(then=batch), fence)
+            ids += cast("tuple[int, ...]", done.results)
+        except OstrakaError as error:
+            if isinstance(error, TooLarge) and len(batch) > 1:  # The nodes may have lower limits than the default.
+                jobs_max = len(batch) // 2
+            elif ids:  # The error itself would claim that nothing was added.
+                progress = f"put_many has added at least the first {len(ids):,} of its {len(jobs):,} jobs"
+                raise OutcomeUnknown(f"{progress}; then {error.what}: {error.why}") from error
+            else:
+                raise
+    return ids
+
+
+def _cut_to_size(jobs: Sequence[Enqueue]) -> Sequence[Enqueue]:
+    """Return the first jobs whose values fit into `BATCH_BYTES`. The first job is always included."""
+    size = 0
+    for index, job in enumerate(jobs):
+        size += len(job.value)
+        if size > BATCH_BYTES and index > 0:
+            return jobs[:index]
+    return jobs
+
+
+async def _execute(
+    call: PutCall,
+    txn: Txn,
+    fence: Fences,
+    freed: Sequence[bytes] = (),
+    reservation: int | None = None,
+    *,
+    may_omit_index: bool = False,
+) -> tuple[TxnResult, _Plan]:
+    """Execute a transaction that adds jobs, and return its result with the attempt that has succeeded.
+
+    `may_omit_index` keeps the index of delayed jobs from making the caller's own transaction too large.
+    """
+    with_index = True
+    client = call.client
+    jobs = list(enqueued([txn]))
+    fence = reusable_fence(fence)
+    while True:  # This repeats while a guard is false. `call.left()` raises at the deadline.
+        plan = _Plan(call, freed, with_index)
+        await plan.read(jobs)
+        resolved = await plan.resolve(txn)
+
+        # A false guard must be distinguishable from a false compare of the caller, and must execute neither branch.
+        guards = plan.guards
+        is_nested = bool(guards and (txn.compares or txn.otherwise))
+        if is_nested:
+            sent = Txn(guards, then=[resolved])
+        elif guards:
+            sent = Txn(guards, then=resolved.then)
+        else:
+            sent = resolved
+
+        compares = CommitCompares(sent.compares, reservation)
+        try:
+            done = await client.txn(
+                compares, then=sent.then, otherwise=sent.otherwise, fence=fence, timeout=call.left()
+            )
+        except TooLarge:
+            if not (may_omit_index and plan.has_index):
+                raise
+            with_index = False
+            continue
+        except AnswerLost as lost:
+            if guards:  # The transaction was applied, but a guard may have been false.
+                raise OutcomeUnknown(f"the response to the write that adds a job was lost: {lost.why}") from None
+            raise
+
+        # If there are guards, they are the only compares of the outermost transaction.
+        if done.succeeded or not guards:
+            outcome = done[resolved] if is_nested else done
+            return plan.result(txn, outcome, done.revision), plan
+
+
+_Path = tuple[int, ...]
+"""Locates a branch or a nested transaction. From the outside in, it has whether each branch is `then`, and the index of
+each nested transaction in its branch. A `Txn` object cannot serve as the location, because it may be used twice."""
+
+
+class _Replacement(NamedTuple):
+    """Describes the operations that stand for one `Enqueue`."""
+
+    job_id: int
+    puts: int
+    """The number of those operations. It is 0 if a job with the deduplication key exists."""
+
+
+class _Plan:
+    """One attempt to execute a transaction that adds jobs.
+
+    Its methods must be called in this order, because each uses what the previous one has stored:
+
+    1. `read` finds the holders, collects `guards`, and reserves the ids.
+    2. `resolve` replaces each `Enqueue` with the put of its job, and that of its marker if it has a deduplication key.
+       A duplicate gets no put.
+    3. After the caller has sent that transaction, `result` replaces the results of those puts with the job's id.
+    """
+
+    def __init__(self, call: PutCall, freed: Sequence[bytes], with_index: bool) -> None:
+        self.guards: list[Compare] = []
+        self.has_index = False
+        """Whether `resolve` has added a put to the index of delayed jobs."""
+        self._with_index = with_index
+        self._call = call
+        self._keys: dict[bytes, Keys] = {}
+        """The keys of each queue, by its name."""
+        self._holders: dict[bytes, int | None] = dict.fromkeys(freed)
+        """The id of the unfinished job for each marker, or None if its deduplication key is free."""
+        self._ids: dict[bytes, Iterator[int]] = {}
+        """The reserved ids for each queue."""
+        self._replacements: dict[_Path, list[_Replacement]] = {}
+        """The replacement of each `Enqueue`, by its branch."""
+
+    async def read(self, jobs: Sequence[Enqueue]) -> None:
+        """Look up the deduplication keys, and reserve an id for each job that may be new."""
+        self._keys = {name: Keys(name) for name in dict.fromkeys(job.queue for job in jobs)}
+        await self._read_markers(jobs)
+
+        new_jobs = Counter(job.queue for job in jobs if self._is_new(job))
+        for name, count in new_jobs.items():
+            first_id = await self._call.assign(self._keys[name], count)
+            self._ids[name] = itertools.count(first_id)
+
+    async def _read_markers(self, jobs: Sequence[Enqueue]) -> None:
+        """Find the holder of each deduplication key that the transaction does not free, and add its guards."""
+        unknown: dict[bytes, tuple[Keys, bytes]] = {}  # The queue and the deduplication key of each marker.
+        for job in jobs:
+            if job.key:
+                keys = self._keys[job.queue]
+                marker = keys.marker(job.key)
+                if marker not in self._holders:
+                    unknown[marker] = keys, job.key
+
+        lookups = (self._call.holder(queue_keys, key) for queue_keys, key in unknown.values())
+        if len(unknown) > 1 and self._call.core.caller.direct.current() is None:
+            found = await all_of(lookups)
+        else:  # A blocking call may be running on its own thread, which cannot start tasks.
+            found = [await lookup for lookup in lookups]
+
+        for marker, (holder, guards) in zip(unknown, found, strict=True):
+            self._holders[marker] = holder
+            self.guards += guards
+
+    def _is_new(self, job: Enqueue) -> bool:
+        """Return whether a job has no deduplication key, or one that is free."""
+        if not job.key:
+            return True
+        marker = self._keys[job.queue].marker(job.key)
+        return self._holders[marker] is None
+
+    @property
+    def has_new_jobs(self) -> bool:
+        """Whether any job has no deduplication key, or one that is free."""
+        return bool(self._ids)
+
+    async def resolve(self, txn: Txn) -> Txn:
+        """Return the transaction with puts in place of each `Enqueue`."""
+        return await self._resolve(txn, (), self._holders)
+
+    async def _resolve(self, txn: Txn, path: _Path, holders: dict[bytes, int | None]) -> Txn:
+        # Only one branch is executed, so the deduplication keys that it takes must affect neither the other branch nor
+        # the operations after `txn`. If one of those takes the same key, the node rejects the second put of its marker.
+        then = await self._branch(txn.then, (*path, True), dict(holders))
+        otherwise = await self._branch(txn.otherwise, (*path, False), dict(holders))
+        return Txn(txn.compares, then=then, otherwise=otherwise)
+
+    async def _branch(
+        self, branch: Sequence[Operation[Any]], path: _Path, holders: dict[bytes, int | None]
+    ) -> list[Operation[Any]]:
+        """Return the operations of one branch, with puts in place of each `Enqueue`."""
+        operations = list[Operation[Any]]()
+        replacements = list[_Replacement]()
+        for index, operation in enumerate(branch):
+            if isinstance(operation, Enqueue):
+                job_id, puts = await self._puts_for(operation, holders)
+                operations += puts
+                replacements.append(_Replacement(job_id, len(puts)))
+            elif isinstance(operation, Txn) and operation.enqueues:
+                operations.append(await self._resolve(operation, (*path, index), holders))
+            else:
+                operations.append(operation)
+
+        self._replacements[path] = replacements
+        return operations
+
+    async def _puts_for(self, job: Enqueue, holders: dict[bytes, int | None]) -> tuple[int, list[Put]]:
+        """Return the id of a job and the puts that add it, and record its deduplication key in `holders`."""
+        keys = self._keys[job.queue]
+        marker = keys.marker(job.key) if job.key else None
+        existing_id = None if marker is None else holders[marker]
+        if existing_id is not None:
+            return existing_id, []
+
+        job_id = next(self._ids[job.queue])
+        place = await self._call.place(keys, job, job_id)
+        index = index_puts(keys, place) if self._with_index else []
+        self.has_index |= bool(index)
+        puts = [Put(place, job.value), *index]
+        if marker is not None:
+            puts.append(Put(marker, place))
+            holders[marker] = job_id
+        return job_id, puts
+
+    def result(self, txn: Txn, done: TxnResult, revision: int, path: _Path = ()) -> TxnResult:
+        """Convert the result of the resolved transaction to that of the original one."""
+        branch = txn.then if done else txn.otherwise
+        branch_path = (*path, done.succeeded)
+        replacements = iter(self._replacements[branch_path])
+        unread = deque[Any](done.results)
+        results = list[Any]()
+        for index, operation in enumerate(branch):
+            if isinstance(operation, Enqueue):
+                replacement = next(replacements)
+                results.append(replacement.job_id)
+                for _ in range(replacement.puts):
+                    unread.popleft()
+            elif isinstance(operation, Txn) and operation.enqueues:
+                results.append(self.result(operation, unread.popleft(), revision, (*branch_path, index)))
+            else:
+                results.append(unread.popleft())
+        return TxnResult(revision, done.succeeded, tuple(results), branch)

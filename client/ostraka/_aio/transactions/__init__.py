@@ -1,0 +1,1 @@
+"""Transaction functions, with their reads and buffered writes."""

@@ -1,0 +1,109 @@
+"""Finds the members of a JSON value that were probably meant for a field which they have left at its default.
+
+An unknown member alone is no mistake, because a later release may have added it, or this one may have retired it.
+It is a *misspelling* if its object also lacks an optional field whose key differs from it only by case, separators and
+at most `EDITS_MAX` edits.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Set
+from typing import Any, Final, NamedTuple
+
+from pydantic import BaseModel, RootModel
+
+from ostraka._aio.typed.json.differences import Path
+from ostraka._aio.typed.json.layouts import SEQUENCES, Layout, Layouts
+
+EDITS_MAX: Final = 2
+"""An edit inserts, deletes or replaces a character, or swaps two adjacent ones."""
+
+_SEPARATORS: Final = re.compile(r"[\W_]")
+
+
+class Misspelling(NamedTuple):
+    """An unknown member of the object at `path`, and the key of the missing field that it resembles."""
+
+    path: Path
+    member: str
+    key: str
+
+
+def misspellings(layouts: Layouts, value: Any, tree: Any, path: Path = ()) -> Iterator[Misspelling]:
+    """Yield the misspellings in `tree`, which is the parsed JSON from which `value` was decoded.
+
+    Both are traversed in parallel, because only the value shows which member of a union has accepted a part. A part
+    whose shape a validator has changed is skipped.
+    """
+    if not isinstance(tree, list | dict):
+        return
+    if isinstance(value, RootModel):
+        yield from misspellings(layouts, value.root, tree, path)
+        return
+
+    layout = layouts.layout_of(value)
+    parts: list[tuple[Any, Any, Any]] = []
+    if isinstance(tree, list):
+        if isinstance(value, (*SEQUENCES, Set)) and len(value) == len(tree):
+            parts = list(zip(range(len(tree)), value, tree, strict=True))
+    elif layout is not None:
+        yield from _in_object(layout, value, tree, path)
+        parts = [(name, _field(value, name), _member(tree, paths)) for name, paths in layout.read_paths.items()]
+    elif isinstance(value, Mapping) and len(value) == len(tree):  # The keys are converted, but keep their order.
+        parts = list(zip(tree, value.values(), tree.values(), strict=True))
+
+    for place, part, subtree in parts:
+        yield from misspellings(layouts, part, subtree, (*path, place))
+
+
+def _in_object(layout: Layout, value: Any, members: dict[str, Any], path: Path) -> Iterator[Misspelling]:
+    known = {read_path[0] for paths in layout.read_paths.values() for read_path in paths}
+    unknown = [member for member in members if member not in known]
+    if not unknown:
+        return
+
+    for name in layout.optional:
+        keys = [read_path[0] for read_path in layout.read_paths[name]]
+        # A validator may have filled the field from a member with its former name.
+        is_filled = isinstance(value, BaseModel) and name in value.model_fields_set
+        if not is_filled and members.keys().isdisjoint(keys):
+            yield from (Misspelling(path, member, key) for member in unknown for key in keys if _resembles(member, key))
+
+
+def _field(value: Any, name: str) -> Any:
+    return value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
+
+
+def _member(tree: Any, read_paths: list[list[Any]]) -> Any:
+    """Return the part of a tree at the first of these paths that exists, or None."""
+    for read_path in read_paths:
+        part = tree
+        try:
+            for step in read_path:
+                part = part[step]
+        except (LookupError, TypeError):
+            continue
+        return part
+    return None
+
+
+def _resembles(member: str, key: str) -> bool:
+    first, second = (_SEPARATORS.sub("", text).casefold() for text in (member, key))
+    return _is_within_edits(first, second, EDITS_MAX)
+
+
+def _is_within_edits(first: str, second: str, edits: int) -> bool:
+    if first == second:
+        return True
+    if edits == 0 or abs(len(first) - len(second)) > edits:
+        return False
+
+    # Some edit must apply at the first character that differs.
+    while first and second and first[0] == second[0]:
+        first = first[1:]
+        second = second[1:]
+    remainders = [(first[1:], second), (first, second[1:]), (first[1:], second[1:])]
+    if first[:2] == second[1::-1]:
+        remainders.append((first[2:], second[2:]))
+    return any(_is_within_edits(one, other, edits - 1) for one, other in remainders)

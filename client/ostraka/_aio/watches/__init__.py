@@ -1,0 +1,1 @@
+"""Watches, subscriptions and the delivery of their events."""

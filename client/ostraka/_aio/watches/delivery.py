@@ -1,0 +1,110 @@
+"""Queues the events of a watch or a subscription, and tracks the position of those that were delivered."""
+
+from __future__ import annotations
+
+from collections import deque
+from itertools import takewhile
+
+from ostraka._protocol.codec import key_value
+from ostraka._protocol.feed.cursor import Cursor
+from ostraka._protocol.feed.feed import Batch, InitialPage
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import Event
+from ostraka.v1 import watch_pb2
+
+
+class Delivery:
+    """The events that have arrived for a watch, and the position of those that were delivered. It does no I/O.
+
+    One thread may append to `batches` while another takes events. A batch stays queued until its last event has been
+    taken, so a KeyboardInterrupt can affect only the events that are being returned.
+    """
+
+    def __init__(self, cursor: Cursor, *, initial: bool, marks_state: bool = True) -> None:
+        self.batches: deque[Batch | InitialPage] = deque()
+        self._cursor = cursor
+        self._has_position = not initial
+        self._marks_state = marks_state
+        """Whether the puts in the pages of a state are marked as `initial`. Otherwise they stand for changes."""
+        self._current: tuple[Batch | InitialPage, list[Event]] | None = None
+        """The batch that is being delivered, and its remaining events in reverse order."""
+
+    @property
+    def position(self) -> Position | None:
+        """The position up to which every event has been taken, or None during the initial state."""
+        if not self._has_position:
+            return None
+        current = self._current
+        cursor = self._cursor
+        if current is not None:
+            batch, remaining = current
+            if isinstance(batch, Batch):
+                # The position stops before the revision of the next event. Another thread may be taking that event,
+                # so a slice is used: the list could become empty between a test and an index.
+                upcoming = remaining[-1:]
+                reached = min(upcoming[0].revision - 1, batch.through) if upcoming else batch.through
+                cursor = cursor.advanced(batch.start, batch.end, reached)
+        return Position(cursor.wire())
+
+    def take(self) -> Event | None:
+        """Remove and return the next event, or None if none has arrived."""
+        events = self._remaining()
+        if not events:
+            return None
+        event = events.pop()
+        if not events:
+            self._finish()
+        return event
+
+    def take_revision(self) -> list[Event]:
+        """Remove and return the events of the next revision, or the next page of the initial state."""
+        events = self._remaining()
+        if not events:
+            return []
+
+        first = events[-1]  # The list is in reverse order.
+        if first.initial:  # A page of the initial state is taken whole, although its keys have different revisions.
+            taken = events[::-1]
+        else:
+            taken = list(takewhile(lambda event: event.revision == first.revision, reversed(events)))
+        del events[-len(taken) :]
+        if not events:
+            self._finish()
+        return taken
+
+    def _remaining(self) -> list[Event]:
+        """Return the remaining events of the first batch that has any, in reverse order."""
+        while self.batches:
+            batch = self.batches[0]
+            current_batch, events = self._current or (None, [])
+            if current_batch is not batch:
+                events = events_of(batch, marks_state=self._marks_state)[::-1]
+                self._current = batch, events
+            if events:
+                return events
+            self._finish()
+        return []
+
+    def _finish(self) -> None:
+        """Remove the first batch, whose events have all been taken, and advance the position past it."""
+        batch = self.batches[0]
+        if isinstance(batch, Batch):
+            self._cursor = self._cursor.advanced(batch.start, batch.end, batch.through, batch.late)
+        else:
+            self._has_position = batch.is_last
+        self.batches.popleft()
+        self._current = None
+
+
+def events_of(batch: Batch | InitialPage, *, marks_state: bool = True) -> list[Event]:
+    """Convert the events of a batch to those that applications receive."""
+    is_state = marks_state and isinstance(batch, InitialPage)
+    events = list[Event]()
+    for event in batch.events:
+        kv = event.kv
+        prev = key_value(event.prev_kv) if event.HasField("prev_kv") else None
+        kind = "delete" if event.kind == watch_pb2.Event.DELETE else "put"
+        initial = is_state and kind == "put"  # A subscription adds its missed deletes to a page.
+        fields = kind, kv.key, kv.value, kv.mod_revision, kv.create_revision, kv.version, kv.lease, prev, initial
+        events.append(tuple.__new__(Event, fields))  # `Event(...)` would cost a Python call for each event.
+    return events

@@ -1,0 +1,241 @@
+"""Supplies the events of a subscription, and continues after the faults that would end a watch.
+
+Rule 1. The source reads its feed only when the consumer has handled every earlier event. When an error arrives, the
+position and the record of the keys therefore describe exactly what the function has seen.
+Rule 2. A subscription with `initial` follows a state, and always continues once it has started.
+Rule 3. Any other one follows changes. It ends if the program takes care of a gap: it has `on_error`, passes `after`, or
+is waiting for the end. Otherwise it continues, because nobody would notice its end.
+Rule 4. `on_error` is called only at the end. It may subscribe again, and would otherwise get each event twice.
+Rule 5. The source resumes from its position. Without a usable one, it reads the current state. It delivers all of that
+state under rule 2, and the keys that differ under rule 3, followed by the deletes that the function has missed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from ostraka._aio.watches.delivery import Delivery
+from ostraka._aio.watches.seen_keys import SeenKeys
+from ostraka._aio.watches.watch_support import WatchSpec
+from ostraka._core.state.lifecycle import DENIALS, LifeCycle
+from ostraka._protocol.feed.cursor import Cursor
+from ostraka._protocol.feed.feed import Batch, Feed, InitialPage
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import Event
+from ostraka.errors import Compacted, FutureRevision, OstrakaError, Retryable
+from ostraka.v1 import watch_pb2
+from ostraka.v1.watch_pb2 import WatchRequest
+
+_LOST_POSITION: Final = Compacted, FutureRevision
+
+
+class EventSource:
+    """The part of a subscription that runs on the client's event loop. One task or thread consumes its events."""
+
+    def __init__(self, spec: WatchSpec, *, has_error_handler: bool, keeps_trying: bool) -> None:
+        # A subscription does not restart after a fork, or its callback would run in every worker of a process pool.
+        self.life = LifeCycle(
+            spec.name, spec.watching, self._follow, prepare_retry=self._prepare_retry, warns_after_fork=True
+        )
+        self.is_closed = False
+        """Whether the subscription itself was closed, and not only its client."""
+        self._watching = spec.watching
+        self._options = spec.request
+        """The request that the user has made."""
+        self._timeout = spec.timeout
+        self._has_error_handler = has_error_handler
+        self._keeps_trying = keeps_trying
+        """Whether an outage before the start is retried even if something would receive the error."""
+
+        self._follows_state = spec.request.initial
+        handles_gaps = has_error_handler or spec.request.WhichOneof("start") is not None
+        self._bridges_gaps = not self._follows_state and not handles_gaps
+        """Whether the source follows changes, and may have to replace some of them with a comparison of the keys."""
+        needs_keys = self._bridges_gaps or (self._follows_state and not spec.request.no_deletes)
+        self._seen = SeenKeys(keeps_values=spec.request.prev_kv) if needs_keys else None
+
+        self._request = _listing(spec.request) if self._bridges_gaps else spec.request
+        """The request of the next attempt."""
+        self._delivery: Delivery | None = None
+        self._is_consumer_waiting = False
+        """Whether the consumer has handled every event, and is waiting for more."""
+        self._waiters: set[object] = set()
+        """One token for each block of `awaited` that can receive an error. Unlike a counter, a set needs no lock."""
+        self._position_before_gap: Position | None = None
+        """The position that is reported until a gap has been bridged. A program must not save None in its place."""
+
+    # -- for the consumer
+
+    @property
+    def position(self) -> Position | None:
+        """The position up to which every event has been taken, or None until the initial state has been taken."""
+        delivery = self._delivery
+        position = None if delivery is None else delivery.position
+        return self._position_before_gap if position is None else position
+
+    def take(self) -> Event | None:
+        """Remove and return the next event, or None if none has arrived. The consumer calls this on any thread."""
+        delivery = self._delivery
+        if self.is_closed or delivery is None or self._watching.caller.is_closed:
+            return None
+        return delivery.take()
+
+    async def wait_for_start(self) -> None:
+        """Wait until the source has started or is closed. Raises the error that has prevented the start."""
+        await self.life.wait_until(lambda: self.life.has_started or self.life.has_ended)
+        if not self.life.has_started:
+            self._raise_cause_of_end()
+
+    async def receive(self) -> bool:
+        """Wait for the next batch, after `take` has returned None. Return False if the source is closed.
+
+        Raises the error that has ended the source.
+        """
+        self._is_consumer_waiting = True
+        self.life.notify()
+        await self.life.wait_until(lambda: self.life.has_ended or not self._is_consumer_waiting)
+        if self.life.has_ended:
+            self._raise_cause_of_end()
+        return not self.life.has_ended
+
+    @contextmanager
+    def awaited(self, *, for_start: bool = False) -> Iterator[None]:
+        """Count the caller, which waits for the start or the end on any thread, as a recipient of the error."""
+        waiter = object()
+        try:
+            if for_start or not (self._follows_state and self._keeps_trying):
+                self._waiters.add(waiter)
+            self.life.retry_now()  # The caller learns of a lasting denial without a delay.
+            yield
+        finally:
+            self._waiters.discard(waiter)
+
+    def close(self) -> None:
+        """Deliver no further event. Any thread may call this."""
+        self.is_closed = True
+        self.life.stop()
+
+    def _raise_cause_of_end(self) -> None:
+        if self.is_closed:
+            return
+        if self.life.error is not None:
+            raise self.life.error
+        self._watching.caller.check_open()
+
+    # -- the attempts
+
+    async def _follow(self) -> None:
+        """Start a feed, and queue its batches whenever the consumer asks for more, until an error ends the feed."""
+        is_listing = self._bridges_gaps and not self.life.has_started
+        is_reading_state = self._request.initial and not is_listing
+        feed = self._watching.feed(self._request, self._timeout, self.life.name)
+        try:
+            cursor = await feed.start(keys_only=is_listing and not self._options.prev_kv)
+            if self._request.initial and self._seen is not None:
+                self._seen.begin_state(feed.cluster)
+            if is_listing:  # This is part of the start, because a later fault could hide the deletion of any key.
+                await self._list_keys(feed, cursor)
+            delivery = Delivery(cursor, initial=is_reading_state, marks_state=self._follows_state)
+            self._delivery = delivery
+            self.life.mark_started()
+
+            while True:
+                if not is_reading_state:
+                    self.life.mark_healthy()
+
+                # The feed is read only after the consumer has handled every event. If the feed then fails, the position
+                # and the record of the keys describe exactly what the function has seen.
+                await self.life.wait_until(lambda: self._is_consumer_waiting)
+                await feed.wait()
+
+                for batch in feed.take():
+                    delivery.batches.append(batch._replace(events=self._events_for(batch, cursor)))
+                    is_reading_state = isinstance(batch, InitialPage) and not batch.is_last
+                    self._is_consumer_waiting = False
+                self.life.notify()
+        finally:
+            feed.close()
+
+    async def _list_keys(self, feed: Feed, cursor: Cursor) -> None:
+        """Record the keys that exist at the start, without delivering them."""
+        assert self._seen is not None
+        while True:
+            await feed.wait(self._watching.clock.now() + self._timeout)
+            pages = feed.take()
+            if not pages:
+                why = f"{self.life.name} could not list its keys: no response within {self._timeout:g} s"
+                raise self._watching.caller.timed_out(why)
+
+            (page,) = pages
+            self._seen.record(page.events)
+            if isinstance(page, InitialPage) and page.is_last:
+                self._seen.end_state(cursor)  # An attempt that has failed may have listed other keys.
+                return
+
+    def _events_for(self, batch: Batch | InitialPage, cursor: Cursor) -> Sequence[watch_pb2.Event]:
+        """Record the keys of a batch, and return the events that the function receives for it.
+
+        The missed deletes follow the last page of the state. The position advances only after that page, so a program
+        that resumes from it cannot skip them.
+        """
+        events = batch.events
+        if self._seen is None:
+            return events
+
+        is_state = isinstance(batch, InitialPage)
+        if is_state and self._bridges_gaps:
+            events = self._seen.changes_in(events)
+        self._seen.record(batch.events)
+        if isinstance(batch, InitialPage) and batch.is_last:
+            events = [*events, *self._seen.end_state(cursor)]
+
+        if self._options.no_puts or self._options.no_deletes:
+            return [event for event in events if (event.kind == watch_pb2.Event.DELETE) == self._options.no_puts]
+        return events
+
+    def _prepare_retry(self, error: OstrakaError) -> bool:
+        """Return whether the source continues after an error, and if so, prepare the request of the next attempt."""
+        if not self._continues_after(error):
+            return False
+
+        if isinstance(error, _LOST_POSITION):
+            if self._bridges_gaps:
+                self._position_before_gap = self.position
+            self._delivery = None
+            self._request = continuation(self._request, None)
+        elif self._delivery is not None:
+            self._request = continuation(self._request, self._delivery.position)
+        return True
+
+    def _continues_after(self, error: OstrakaError) -> bool:
+        if isinstance(error, Retryable) and (self.life.has_started or self._keeps_trying):
+            return True
+        if self._follows_state and self.life.has_started:
+            return True
+        if self._waiters:
+            return False
+
+        if self._follows_state:  # Only an error that no retry can overcome, such as an invalid key, is reported.
+            return isinstance(error, (Retryable, *DENIALS, *_LOST_POSITION)) or not self._has_error_handler
+        return self._bridges_gaps or (isinstance(error, Retryable) and not self._has_error_handler)
+
+
+def _listing(request: WatchRequest) -> WatchRequest:
+    """Return a request for the state and all changes of the same keys. A filter would leave their record incomplete."""
+    listing = continuation(request, None)
+    listing.no_puts = False
+    listing.no_deletes = False
+    return listing
+
+
+def continuation(request: WatchRequest, position: Position | None) -> WatchRequest:
+    """Return a request for the same keys that resumes after `position`, or that starts with the current state."""
+    continued = WatchRequest()
+    continued.CopyFrom(request)
+    continued.ClearField("start")
+    continued.initial = position is None
+    if position is not None:
+        continued.after.CopyFrom(position.wire)
+    return continued

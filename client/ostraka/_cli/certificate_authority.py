@@ -1,0 +1,165 @@
+"""A minimal certificate authority (CA) for clusters that have no CA of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    load_pem_private_key,
+)
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from ostraka._util.atomic_file import replacing
+
+CA_DAYS: Final = 3650
+CLOCK_SKEW: Final = timedelta(hours=1)
+"""Certificates are backdated by this much, so that machines whose clocks are behind accept them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Authority:
+    """A CA certificate and its private key, used to sign other certificates."""
+
+    certificate: x509.Certificate
+    key: ec.EllipticCurvePrivateKey
+
+    @classmethod
+    def load_or_create(cls, crt: Path, key: Path, name: str) -> Authority:
+        """Load the CA from `crt` and `key`. If neither file exists, create a CA and write it to them.
+
+        Raises OSError if a file cannot be read or written, and ValueError if the files do not contain a usable CA.
+        """
+        if not crt.exists() and not key.exists():
+            created = cls._create(name)
+            _write_pair(crt, key, created.certificate, created.key)
+            return created
+        try:
+            private = load_pem_private_key(key.read_bytes(), None)
+            certificate = x509.load_pem_x509_certificate(crt.read_bytes())
+        except (ValueError, TypeError) as error:
+            raise ValueError(
+                f"{crt} and {key} are not a CA created by `ostraka certs` ({error}); use another directory"
+            ) from error
+        if private.public_key() != certificate.public_key():
+            raise ValueError(
+                f"{key} does not match the certificate {crt}; restore the matching key or use another directory"
+            )
+        if not isinstance(private, ec.EllipticCurvePrivateKey):
+            raise ValueError(
+                f"{crt} and {key} are not a CA created by `ostraka certs`, which supports only ECDSA keys; use "
+                "another directory"
+            )
+        if not isinstance(private.curve, ec.SECP224R1 | ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1):
+            raise ValueError(
+                f"the CA in {crt} has a key type that gRPC does not support (ECDSA {private.curve.name}); use another "
+                "directory"
+            )
+        return cls(certificate, private)
+
+    @classmethod
+    def _create(cls, name: str) -> Authority:
+        key = ec.generate_private_key(ec.SECP256R1())
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+        builder = _builder(subject, subject, key, CA_DAYS, datetime.max.replace(tzinfo=UTC))
+        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        builder = builder.add_extension(_usage(is_ca=True), critical=True)
+        return cls(builder.sign(key, hashes.SHA256()), key)
+
+    def check_issued(self, crt: Path, key: Path) -> None:
+        """Raise ValueError if the certificate `crt` and its `key` exist but were not issued by this CA."""
+        if not crt.exists() and not key.exists():
+            return
+        try:
+            x509.load_pem_x509_certificate(crt.read_bytes()).verify_directly_issued_by(self.certificate)
+        except (OSError, ValueError, TypeError, InvalidSignature) as error:
+            raise ValueError(
+                f"{crt} and {key} were not issued by the CA in this directory; move them or choose another name"
+            ) from error
+
+    def sign(self, crt: Path, key_file: Path, name: str, hosts: Sequence[str], days: float) -> datetime:
+        """Write a new private key and a certificate for it, and return the certificate's expiry time.
+
+        The certificate is for a node if `hosts` is not empty, and for a client otherwise. Raises OSError if a file
+        cannot be written.
+        """
+        key = ec.generate_private_key(ec.SECP256R1())
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+        builder = _builder(subject, self.certificate.subject, key, days, self.certificate.not_valid_after_utc)
+        builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        builder = builder.add_extension(_usage(is_ca=False), critical=True)
+
+        # A node is both a server and a client of the other nodes.
+        purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
+        if hosts:
+            purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
+        builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+        builder = builder.add_extension(issuer, critical=False)
+        names = [_general_name(host) for host in dict.fromkeys([name, *hosts])]
+        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+
+        certificate = builder.sign(self.key, hashes.SHA256())
+        _write_pair(crt, key_file, certificate, key)
+        return certificate.not_valid_after_utc
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: float, until: datetime
+) -> x509.CertificateBuilder:
+    """Start a certificate that is valid for `days`, but not beyond `until`, the expiry time of its issuer."""
+    now = datetime.now(UTC)
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - CLOCK_SKEW)
+        .not_valid_after(min(until, now + timedelta(days=days)))
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    )
+
+
+def _usage(*, is_ca: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=True,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+def _general_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ip_address(host))
+    except ValueError:
+        return x509.DNSName(host)
+
+
+def _write_pair(crt: Path, key_file: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
+    """Write a certificate and its private key, replacing each file atomically.
+
+    Running nodes keep using the old pair until both new files are in place.
+    """
+    with replacing(key_file, mode=0o600) as out:
+        out.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    with replacing(crt, mode=0o644) as out:
+        out.write(certificate.public_bytes(Encoding.PEM))

@@ -1,0 +1,108 @@
+"""The `restore` command, which fills an empty cluster from a backup."""
+
+from __future__ import annotations
+
+import os
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+
+import click
+
+from ostraka._cli.backup_input import backup_argument, cut_options, opened_backup, selected_cut
+from ostraka._cli.output.phrases import counted
+from ostraka._cli.output.progress import progress
+from ostraka._cli.session import Session, pass_session
+from ostraka.backup._restore_boundaries import SHARDS_MAX
+
+
+@click.command()
+@backup_argument
+@cut_options
+@click.option(
+    "--min-revision",
+    type=click.IntRange(0, (1 << 61) - 1),  # See `MIN_REVISION_LIMIT` in `ostraka.backup.restore`.
+    default=0,
+    metavar="N",
+    help="Start every shard at revision N or higher. Use it if the source was recovered after the backup.",
+)
+@click.option("--allow-stale", is_flag=True, help="Restore a backup that was made with `backup create --stale`.")
+@click.option("--no-split", is_flag=True, help="Do not split the cluster at the shard boundaries of the source.")
+@click.option(
+    "--shards",
+    type=click.IntRange(1, SHARDS_MAX),
+    metavar="N",
+    help="Split the cluster into N shards of similar size, instead of at the boundaries of the source.",
+)
+@click.option(
+    "--split-at",
+    multiple=True,
+    metavar="KEY",
+    help="Start a shard at KEY, instead of at the boundaries of the source. Can be repeated.",
+)
+@pass_session
+def restore(
+    session: Session,
+    file: Path,
+    at: datetime | None,
+    cut: int | None,
+    min_revision: int,
+    allow_stale: bool,
+    no_split: bool,
+    shards: int | None,
+    split_at: tuple[str, ...],
+) -> None:
+    """Restore the backup FILE into an empty cluster.
+
+    The cluster can have any number of nodes. Keys keep their values, revisions, versions and leases, and leases keep
+    their remaining time. New revisions and fencing tokens are higher than those of the source, which must be stopped.
+    Locks and history are not restored. FILE is verified first, and can be - for standard input.
+
+    The cluster rejects all other requests during the restore. If the restore is interrupted, run the same command
+    again. Some shards may already serve their complete data then, so start applications only after it has succeeded.
+
+    Running SDK clients of the source wait for the restore, and then switch to this cluster. Keep all other clients
+    away, because the cluster must be empty. If it is not, the error shows the first keys that are in the way.
+
+    \b
+    Examples:
+      ostraka restore shop.db
+      ostraka restore shop.db --at "2026-12-24 18:00"
+      ostraka restore shop.db --shards 8
+      rclone cat s3:bucket/shop.db | ostraka restore -
+    """
+    from ostraka.backup.restore import restore as restore_backup
+
+    choices = [no_split, shards is not None, bool(split_at)]
+    if sum(choices) > 1:
+        raise click.UsageError("specify at most one of --no-split, --shards and --split-at")
+    if not all(split_at):
+        raise click.UsageError("--split-at needs a key that is not empty")
+
+    with opened_backup(file) as backup:
+        selected = selected_cut(backup, at, cut)
+        restored = session.run(
+            lambda client: restore_backup(
+                client,
+                backup,
+                selected,
+                min_revision=min_revision,
+                allow_stale=allow_stale,
+                split=not no_split,
+                split_at=[os.fsencode(key) for key in split_at],
+                shards=shards,
+                progress=partial(progress, calls_per_update=1),
+            )
+        )
+
+    document = {
+        "cut": selected.number,
+        "time_ms": selected.time_ms,
+        "keys": selected.keys,
+        "leases": selected.leases,
+        "shards": restored.shards,
+        "revision": restored.revision,
+        "resumed": restored.resumed,
+    }
+    contents = f"{counted(selected.keys, 'key')} and {counted(selected.leases, 'lease')}"
+    session.print(document, f"Restored {contents} from cut {selected.number} into {counted(restored.shards, 'shard')}.")

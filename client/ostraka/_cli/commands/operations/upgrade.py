@@ -1,0 +1,157 @@
+"""The `upgrade` command, which shows the progress of a rolling upgrade and finishes it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import click
+
+from ostraka._cli.node_status import request_all, responses
+from ostraka._cli.output.printer import Table
+from ostraka._cli.parameters import valid_name
+from ostraka._cli.session import Session, pass_session
+from ostraka._cli.upgrade_obstacles import obstacles
+from ostraka._protocol.releases import release_of_level
+from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
+
+if TYPE_CHECKING:
+    from ostraka._protocol.health.reports import NodeStatus
+    from ostraka.aio import Client
+    from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
+
+NODE_COLUMNS = {
+    "NODE": "node",
+    "ADDRESS": "client_address",
+    "STATE": "state",
+    "RELEASE": "release",
+    "KNOWS LEVEL": "feature_level",
+}
+"""The JSON field that each column of the table of nodes shows."""
+
+CONVERSION_COLUMNS = {
+    "NODE": "node",
+    "GROUP": "group",
+    "KEYS": "keys",
+    "KEYS LEFT": "unconverted_keys",
+    "WAITS FOR": "waits_for",
+}
+
+
+@click.command()
+@click.option(
+    "--finish",
+    is_flag=True,
+    help="Enable the features of the new release. This is irreversible: nodes can no longer be downgraded.",
+)
+@click.option(
+    "--without",
+    type=valid_name,
+    metavar="NODE",
+    multiple=True,
+    help="With --finish, do not wait for this node, which is permanently down. Replace it afterwards. May be repeated.",
+)
+@pass_session
+def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
+    """Show the progress of an upgrade, or finish it.
+
+    The features of a new release stay disabled until all nodes run it and you run `ostraka upgrade --finish`. Until
+    then, nodes can be downgraded to the old release. See `ostraka docs upgrading` for the procedure and the output.
+
+    The command also names the nodes of the previous release that would not start, or would refuse callers, once they
+    are upgraded.
+
+    \b
+    Examples:
+      ostraka upgrade
+      ostraka upgrade --finish
+      ostraka upgrade --finish --without n3
+    """
+    if without and not finish:
+        raise click.UsageError("--without requires --finish")
+    if finish:
+        level = session.run(lambda client: client.finish_upgrade(without=without))
+        text = f"the upgrade to {release_of_level(level)} is finished: all groups have feature level {level}"
+        session.print({"feature_level": level}, text)
+        return
+
+    async def inspect(client: Client) -> tuple[list[NodeStatus], list[str]]:
+        statuses = await request_all(client)
+        return statuses, await obstacles(session, statuses)
+
+    statuses, warnings = session.run(inspect)
+    nodes = [_node(status.node, status.address, status.response) for status in statuses]
+    groups = _groups(responses(statuses))
+    conversions = _conversions(responses(statuses))
+
+    node_rows = [[node[field] or "" for field in NODE_COLUMNS.values()] for node in nodes]
+    group_rows = [(group["group"], group["feature_level"], "; ".join(group["waits_for"])) for group in groups]
+    parts: list[Table | str] = [Table(tuple(NODE_COLUMNS), node_rows), ""]
+    parts.append(Table(("GROUP", "LEVEL", "WAITS FOR"), group_rows))
+    if conversions:
+        rows = [[conversion[field] for field in CONVERSION_COLUMNS.values()] for conversion in conversions]
+        parts += ["", "These replicas are converting their stores:", Table(tuple(CONVERSION_COLUMNS), rows)]
+    if warnings:
+        parts += ["", "Before you upgrade these nodes, run the new `ostraka serve --check` on their hosts:"]
+        parts += (f"- {warning}." for warning in warnings)
+    session.print({"nodes": nodes, "groups": groups, "conversions": conversions, "warnings": warnings}, parts)
+
+
+def _node(node: str, address: str, response: StatusResponse | OstrakaError) -> dict[str, object]:
+    identity: dict[str, object] = {"node": node, "client_address": address}
+    if isinstance(response, OstrakaError):
+        return identity | {
+            "state": "denied" if isinstance(response, PermissionDenied | Unauthenticated) else "down",
+            "version": None,
+            "release": None,
+            "feature_level": None,
+        }
+    return identity | {
+        "state": "up",
+        "version": response.version,
+        "release": response.version,
+        "feature_level": response.feature_level,
+    }
+
+
+def _conversions(statuses: Sequence[StatusResponse]) -> list[dict[str, Any]]:
+    """Return the progress of each replica that has not finished converting its store."""
+    return [
+        {
+            "node": response.header.node,
+            "group": replica.group,
+            "keys": replica.keys,
+            "unconverted_keys": replica.unconverted_keys,
+            "waits_for": replica.conversion_waits_for,
+        }
+        for response in statuses
+        for replica in response.replicas
+        if replica.unconverted_keys
+    ]
+
+
+class _GroupReport(NamedTuple):
+    """The status of one replica, and the highest feature level that its node supports."""
+
+    node_level: int
+    replica: ReplicaStatus
+
+
+def _groups(statuses: Sequence[StatusResponse]) -> list[dict[str, Any]]:
+    """Return the upgrade state of each replication group: its feature level, and the nodes that block an upgrade.
+
+    The leader's report is used, unless another replica supports a higher feature level.
+    """
+    # The best report of each group sorts last, and so replaces the others.
+    reports = [_GroupReport(response.feature_level, replica) for response in statuses for replica in response.replicas]
+    reports.sort(key=lambda report: (report.node_level, report.replica.role == "leader"))
+    by_group = {report.replica.group: report.replica for report in reports}
+
+    return [
+        {
+            "group": number,
+            "feature_level": replica.feature_level,
+            "waits_for": [*replica.upgrade_waits_for],
+        }
+        for number, replica in sorted(by_group.items())
+    ]

@@ -1,0 +1,100 @@
+"""The `serve` command, which runs one node. Its options are the settings declared in `ostraka_server.config`."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from pathlib import Path
+
+import click
+
+from ostraka._cli.exits import Exit
+from ostraka._cli.output.console import note, printable, warn
+from ostraka._cli.parameters import PathType
+from ostraka._cli.session import Failure
+from ostraka._util.extras import unable_to_run_nodes
+from ostraka_server.config import Config, ConfigError
+from ostraka_server.config.settings import Setting
+
+
+def _option(setting: Setting) -> click.Option:
+    # Values are passed on as unparsed text, so that options, variables and the file are validated in one place.
+    notes = f"[default: {setting.default_text}]" if not setting.required else "[required]"
+    kind = "|".join(setting.choices) or setting.unit.upper() or "TEXT"
+    return click.Option([setting.flag], metavar=kind, help=f"{setting.about.meaning} {notes}")
+
+
+def _serve(config: Path | None, check: bool, **flags: str | None) -> int:
+    problem = unable_to_run_nodes()
+    if problem:
+        raise Failure(problem, Exit.NOT_INSTALLED)
+
+    texts = {setting.key: flags[setting.key.replace(".", "_")] for setting in Config.describe()}
+    overrides = {key: text for key, text in texts.items() if text is not None}
+    load = partial(Config.from_sources, config, os.environ, overrides)
+    try:
+        node = load()
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from error
+    if check:
+        return _check(node)
+    from ostraka_server.__main__ import run
+    from ostraka_server.node.rechecks import ConfigFile
+
+    return run(node, None if config is None else ConfigFile(config, load))
+
+
+def _check(config: Config) -> int:
+    import logging
+
+    from ostraka_server.node import preflight
+
+    logging.getLogger("ostraka").addHandler(logging.NullHandler())  # The result repeats what the checks would log.
+    errors, warnings = preflight.check(config)
+    for warning in warnings:
+        warn(warning)
+    for error in errors:
+        note(f"ostraka: {printable(error)}")
+    if errors:
+        return Exit.REFUSED
+
+    click.echo(f"The configuration of node {config.node} of cluster {config.cluster} is valid.")
+    return Exit.OK
+
+
+serve = click.Command(
+    "serve",
+    callback=_serve,
+    params=[
+        click.Option(
+            ["--config"],
+            type=PathType(path_type=Path),
+            envvar="OSTRAKA_CONFIG",
+            help="Configuration file in TOML format. [env: OSTRAKA_CONFIG]",
+        ),
+        click.Option(["--check"], is_flag=True, help="Validate the configuration and its files, and do not start."),
+        *(_option(setting) for setting in Config.describe()),
+    ],
+    help="""Run one node of a cluster.
+
+    The node runs in the foreground. SIGTERM or Ctrl-C stops it gracefully.
+
+    Each setting can be given as an option, as an environment variable, or in the configuration file. Options override
+    variables, and variables override the file. A variable's name is OSTRAKA_ followed by the option's name, such as
+    OSTRAKA_DATA_DIR. In the file, an option such as --paxos-heartbeat-ms is the key heartbeat_ms in the section
+    [paxos].
+
+    With --check, the command validates the settings, the certificates, the data directory and the listen addresses, and
+    exits. It changes nothing and opens no port, so the node may be running. Run it as the node's user. The exit code is
+    0 if there are at most warnings, 2 for an invalid setting, and 4 for any other error.
+
+    \b
+    Examples:
+      ostraka serve --config /etc/ostraka/node.toml
+      ostraka serve --config /etc/ostraka/node.toml --check
+      OSTRAKA_LOGGING_LEVEL=debug ostraka serve --config node.toml --listen-http 127.0.0.1:0
+      ostraka serve --cluster solo --node n1 --data-dir ./n1 \\
+        --members n1=127.0.0.1:7501/127.0.0.1:7401 &
+      ostraka init
+    """,
+)

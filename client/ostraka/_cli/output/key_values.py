@@ -1,0 +1,31 @@
+"""Formats keys, values and their metadata as tables and as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from ostraka._cli.formats.records import text_fields
+from ostraka._cli.output.console import printable
+from ostraka._cli.output.printer import Table
+
+if TYPE_CHECKING:
+    from ostraka._protocol.values import KeyValue
+
+COLUMNS = ("KEY", "VALUE", "VERSION", "MOD REVISION", "CREATE REVISION")
+
+
+def document(kv: KeyValue, *, keys_only: bool = False) -> dict[str, object]:
+    """Return the JSON representation of a key, its value and its metadata."""
+    return {
+        **(text_fields(key=kv.key) if keys_only else text_fields(key=kv.key, value=kv.value)),
+        "create_revision": kv.create_revision,
+        "mod_revision": kv.mod_revision,
+        "version": kv.version,
+    }
+
+
+def key_table(kvs: Iterable[KeyValue]) -> Table:
+    """Return a table with one row per key."""
+    rows = ((printable(kv.key), printable(kv.value), kv.version, kv.mod_revision, kv.create_revision) for kv in kvs)
+    return Table(COLUMNS, rows)

@@ -1,0 +1,123 @@
+"""Reads the keys of a `get_many` as one snapshot, unless its options name a revision or allow stale data.
+
+One response of one shard is already a snapshot. In any other case, the keys are read at the position of a snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import groupby
+from typing import Final
+
+from ostraka._core.calls.batcher import Batcher
+from ostraka._core.calls.bulk import WINDOW_BYTES, BulkRead, WindowSize, key_windows
+from ostraka._core.calls.caller import ClusterCaller
+from ostraka._core.calls.snapshots import take_snapshot
+from ostraka._protocol.codec import ReadOptions, at_ms_of, by_key
+from ostraka._protocol.key_ranges import next_key
+from ostraka._protocol.pacing import BulkPacer
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import KeyValue
+from ostraka.errors import InvalidRequest, TooLarge
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import RangeResponse
+
+ONE_REQUEST_KEYS_MAX: Final = 4096
+"""The number of keys that a node reads for one request."""
+NAMED_BYTES_MAX: Final = 4096
+"""A request for a snapshot names keys singly up to this total size, and otherwise one range for each shard."""
+
+_NO_OPTIONS: Final = ReadOptions()
+
+Get = Callable[[bytes], Awaitable[KeyValue | None]]
+
+
+class ManyGets:
+    """Executes one `get_many`. `get` reads a key with options, in a request of its own."""
+
+    def __init__(
+        self,
+        caller: ClusterCaller,
+        batcher: Batcher,
+        get: Callable[[ReadOptions, bytes], Awaitable[KeyValue | None]],
+        options: ReadOptions,
+        pacer: BulkPacer,
+        timeout: float,
+    ) -> None:
+        self._caller = caller
+        self._batcher = batcher
+        self._get = get
+        self._options = options
+        self._pacer = pacer
+        self._timeout = timeout
+
+    async def read(self, keys: list[bytes]) -> list[KeyValue | None]:
+        """Return the results in the order of the keys, or raise the first error."""
+        options = self._options
+        if options.revision is not None or options.serializable or options.max_staleness is not None:
+            return await self._read_each(keys, options)
+
+        unread = sorted(set(keys))
+        if len(unread) < 2:
+            return await self._read_each(keys, options)
+
+        found: dict[bytes, KeyValue | None] = {}
+        page = await self._read_in_one_shard(unread) if options == _NO_OPTIONS else None
+        if page is not None:
+            found.update(by_key(page))
+            if page.count >= len(unread):
+                return list(map(found.get, keys))
+            position: Position | None = Position.at(page.read_revision, b"", b"")._in_cluster(page.header.cluster)
+            del unread[: page.count]
+        else:
+            at_ms = 0 if options.at is None else at_ms_of(options.at)
+            position = await take_snapshot(self._caller, list(self._ranges_of(unread)), self._timeout, at_ms)
+
+        if position is None:
+            results = await self._read_each(unread, options)
+        elif options.min_revision is None:
+            results = await self._read_windows(unread, self._batcher.getter_at(position, self._timeout), WindowSize())
+        else:
+            results = await self._read_each(unread, replace(options, at=None, revision=position))
+        found.update(zip(unread, results, strict=True))
+        return list(map(found.get, keys))
+
+    async def _read_in_one_shard(self, keys: Sequence[bytes]) -> RangeResponse | None:
+        """Read the first of the sorted keys with one request. Return None if one request cannot name them all."""
+        router = self._caller.router
+        is_small = len(keys) <= ONE_REQUEST_KEYS_MAX and sum(map(len, keys)) <= WINDOW_BYTES
+        if not is_small or router.shard_of(keys[0]) != router.shard_of(keys[-1]):
+            return None
+
+        command = Command()
+        command.gets.keys.extend(keys)
+        command.gets.takes_columns = True
+        try:
+            reply = await self._caller.read(command.SerializeToString(), keys[0], timeout=self._timeout)
+        except InvalidRequest:  # The shard has been split. If a key is invalid instead, its own read reports that.
+            router.stale = True
+            return None
+        except TooLarge:
+            return None
+        return reply.range
+
+    def _ranges_of(self, keys: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield ranges that contain the sorted keys. They avoid other shards, whose outage must not fail the read."""
+        group_of = bytes if sum(map(len, keys)) <= NAMED_BYTES_MAX else self._caller.router.shard_of
+        for _, grouped in groupby(keys, group_of):
+            group = list(grouped)
+            yield group[0], next_key(group[-1])
+
+    async def _read_each(self, keys: list[bytes], options: ReadOptions) -> list[KeyValue | None]:
+        if options == _NO_OPTIONS:
+            return await self._read_windows(keys, partial(self._batcher.get, timeout=self._timeout), WindowSize())
+        return await self._read_windows(keys, partial(self._get, options), WindowSize(is_batched=False))
+
+    async def _read_windows(self, keys: list[bytes], get: Get, limits: WindowSize) -> list[KeyValue | None]:
+        bulk = BulkRead(get, limits, self._pacer, self._timeout)
+        results: list[KeyValue | None] = []
+        for window in key_windows(keys, limits):
+            results += await bulk.read(window)
+        return results

@@ -1,0 +1,24 @@
+"""The context variables of the `with` blocks that change what a client's calls do: those of locks and transactions.
+
+A task inherits these scopes from the code that starts it. A callback must not, because it runs on behalf of an event,
+and can outlive the block that has registered it.
+"""
+
+from __future__ import annotations
+
+from contextvars import Context, ContextVar, copy_context
+from typing import Any, Final
+
+transactions: Final = ContextVar[tuple[Any, ...]]("ostraka_transactions", default=())
+"""Weak references to the transactions that this thread or task has entered. See `_aio/enclosing.py`."""
+
+fenced_blocks: Final = ContextVar[tuple[Any, ...]]("ostraka_fenced_blocks", default=())
+"""The blocks of locks that this thread or task has entered, outermost first. See `_aio/locks/fencing.py`."""
+
+
+def callback_context() -> Context:
+    """Return a copy of the current context that is outside all locks' blocks and transactions."""
+    context = copy_context()
+    for scope in (transactions, fenced_blocks):
+        context.run(scope.set, ())
+    return context

@@ -1,0 +1,1 @@
+"""The core of a client on each event loop, and the life cycles of its objects."""

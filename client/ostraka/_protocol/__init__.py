@@ -1,0 +1,1 @@
+"""The rules, keys and formats on which the SDK and the nodes must agree."""

@@ -1,0 +1,167 @@
+"""The progress of a watch: one revision for each part of its key range. This module does no I/O."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+from operator import itemgetter
+from typing import NamedTuple
+
+from ostraka.errors import Compacted
+from ostraka.v1.common_pb2 import Position
+
+Part = tuple[bytes, bytes, int]
+"""The keys `[start, end)` and their revision. An end of b"" means unbounded."""
+
+
+def check_same_cluster(expected: Iterable[int], found: int) -> None:
+    """Raise Compacted if a position of one of the clusters `expected` is used in `found`. An unknown id is 0.
+
+    The remedy is the same as after a compaction, and as for a position from before a restore: read the state again.
+    """
+    for cluster in expected:
+        if cluster and found and cluster != found:
+            raise Compacted(
+                f"the position belongs to another cluster ({cluster:016x} instead of {found:016x}), whose history this "
+                "cluster does not have. A cluster that was restored or formed again is another cluster"
+            ) from None
+
+
+class Cursor(NamedTuple):
+    """An immutable position. The parts begin at `starts`, and the last one ends at `end`, where b"" means unbounded.
+
+    Parts are divided when shards split, and are never merged. Both halves of a shard continue its revisions, so a
+    revision stays valid for every piece of its part.
+    """
+
+    starts: tuple[bytes, ...]
+    revisions: tuple[int, ...]
+    end: bytes
+    cluster: int = 0
+    """The id of the cluster whose revisions these are, or 0 if it is unknown."""
+    late: tuple[Part, ...] = ()
+    """Disjoint, ascending ranges that are ahead of their part.
+
+    A snapshot has them for a cross-shard transaction that a shard has applied after later writes. They do not divide
+    their part, and disappear once it has caught up with them.
+    """
+
+    @classmethod
+    def within(cls, position: Position, start: bytes, end: bytes) -> Cursor:
+        """Return the part of a position that covers the keys `[start, end)`. Raises ValueError if there is none."""
+        starts = tuple(part.start for part in position.parts)
+        whole = cls(starts, tuple(part.revision for part in position.parts), position.end)
+        is_ascending = all(lower < upper for lower, upper in pairwise(starts))
+        if not starts or not is_ascending or not all(whole.revisions):
+            raise ValueError("the position is invalid: use one that a watch or a read has returned")
+
+        ends_too_early = bool(whole.end) and (not end or end > whole.end)
+        if start < starts[0] or ends_too_early:
+            raise ValueError(
+                "the position does not cover the watched keys: use one from a watch or a read of the same keys, or "
+                "the position of all keys"
+            )
+
+        clipped = cls((start,), (0,), end).divided(starts)._with_revisions_of(whole)
+        within_shards = {part.start for part in position.parts if part.same_shard}
+        if not within_shards:
+            return clipped
+
+        # Each shard is at the lowest revision of its keys, and the other keys are late.
+        lowest: dict[bytes, int] = {}
+        shard_start = start
+        for part_start, _, revision in clipped.parts():
+            if part_start not in within_shards:
+                shard_start = part_start
+            lowest[shard_start] = min(revision, lowest.get(shard_start, revision))
+        return cls(tuple(lowest), tuple(lowest.values()), end).with_late(clipped.parts())
+
+    def wire(self) -> Position:
+        """Return the cursor as a protobuf message."""
+        if self.late:
+            parts = [
+                Position.Part(start=start, revision=self.revision_of(start), same_shard=start not in self.starts)
+                for start in self._boundaries(self.late)
+            ]
+        else:
+            parts = [Position.Part(start=start, revision=revision) for start, _, revision in self.parts()]
+        return Position(parts=parts, end=self.end, cluster=self.cluster)
+
+    def parts(self) -> Iterator[Part]:
+        """Return the start, the end and the revision of each part, in key order. It disregards the late keys."""
+        return zip(self.starts, (*self.starts[1:], self.end), self.revisions, strict=True)
+
+    def revision_of(self, key: bytes) -> int:
+        """Return the revision that a key has reached."""
+        if self.late and (following := bisect_right(self.late, key, key=itemgetter(0))):
+            _, end, revision = self.late[following - 1]
+            if not end or key < end:
+                return revision
+        return self.revision_of_part(key)
+
+    def revision_of_part(self, key: bytes) -> int:
+        """Return the revision of the part that contains `key`, even if that key is late."""
+        return self.revisions[bisect_right(self.starts, key) - 1]
+
+    def divided(self, keys: Iterable[bytes]) -> Cursor:
+        """Return the same position, with parts that also begin at those of `keys` that lie inside the range."""
+        starts = tuple(sorted({*self.starts, *filter(self._is_inside, keys)}))
+        return self._replace(starts=starts)._with_revisions_of(self)
+
+    def advanced(self, start: bytes, end: bytes, revision: int, late: Sequence[Part] = ()) -> Cursor:
+        """Return a cursor in which the keys `[start, end)` have reached at least `revision`, and `late` theirs."""
+        if self.late or late:
+            return self._replace(late=()).advanced(start, end, revision).with_late((*self.late, *late))
+        if len(self.starts) == 1 and (start, end) == (self.starts[0], self.end):  # This is the common case.
+            return Cursor(self.starts, (max(revision, self.revisions[0]),), end, self.cluster)
+
+        is_aligned = start in self.starts and (end == self.end or end in self.starts)
+        aligned = self if is_aligned else self.divided((start, end))
+        starts = aligned.starts
+        revisions = aligned.revisions
+
+        # The parts in `[first:stop]` now cover exactly these keys.
+        first = bisect_left(starts, start)
+        stop = bisect_left(starts, end) if end else len(starts)
+        raised = (max(revision, own) for own in revisions[first:stop])
+        return Cursor(starts, (*revisions[:first], *raised, *revisions[stop:]), self.end, self.cluster)
+
+    def has_reached(self, other: Cursor) -> bool:
+        """Return whether no key is at a lower revision than in `other`, which must cover the same keys."""
+        keys = (*self.starts, *other.starts)
+        if self.late or other.late:
+            keys += tuple(self._boundaries((*self.late, *other.late)))
+        return all(self.revision_of(key) >= other.revision_of(key) for key in keys)
+
+    def with_late(self, ranges: Iterable[Part]) -> Cursor:
+        """Return a cursor whose late keys are those of `ranges`, which may overlap, that are ahead of their part."""
+        ranges = list(ranges)
+        starts = self._boundaries(ranges)
+        revisions = [0] * len(starts)
+        for start, end, revision in ranges:
+            for index in range(bisect_left(starts, start), bisect_left(starts, end) if end else len(starts)):
+                revisions[index] = max(revision, revisions[index])
+
+        pieces = zip(starts, (*starts[1:], self.end), revisions, strict=True)
+        return self._replace(late=tuple(piece for piece in pieces if piece[2] > self.revision_of_part(piece[0])))
+
+    def rounded_up(self) -> Cursor:
+        """Return the earliest cursor without late keys that has reached this one."""
+        revisions = list(self.revisions)
+        for start, end, revision in self.late:
+            stop = bisect_left(self.starts, end) if end else len(revisions)
+            for index in range(bisect_right(self.starts, start) - 1, stop):
+                revisions[index] = max(revision, revisions[index])
+        return Cursor(self.starts, tuple(revisions), self.end, self.cluster)
+
+    def _boundaries(self, ranges: Iterable[Part]) -> list[bytes]:
+        """Return the starts of the parts, and those starts and ends of `ranges` that lie inside the cursor's range."""
+        keys = (key for start, end, _ in ranges for key in (start, end))
+        return sorted({*self.starts, *filter(self._is_inside, keys)})
+
+    def _is_inside(self, key: bytes) -> bool:
+        return self.starts[0] < key and (not self.end or key < self.end)
+
+    def _with_revisions_of(self, other: Cursor) -> Cursor:
+        return self._replace(revisions=tuple(map(other.revision_of_part, self.starts)))

@@ -1,0 +1,537 @@
+"""Follows the changes to a key range, with one loop of `changes` requests for each shard that the range overlaps.
+
+Rule 1. The feed needs no shard layout. A response says where its shard ends, and the feed then follows the remaining
+keys separately, from the same revision.
+Rule 2. A batch holds whole revisions of one shard. If a split interrupts a revision that takes several responses, both
+halves read that revision again.
+Rule 3. A part of the range has at most one batch that has not been taken, and sends no request meanwhile. A consumer
+that stops therefore costs the nodes nothing.
+Rule 4. Every request names its own position, so it can be repeated at any node without a gap or a duplicate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+from ostraka._protocol.feed.cursor import Cursor, Part, check_same_cluster
+from ostraka._protocol.key_ranges import END_OF_KEYS, next_key
+from ostraka._protocol.pacing import BulkPacer, growing
+from ostraka._protocol.snapshots import request_snapshot
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock
+from ostraka.errors import Compacted, FutureRevision, InvalidRequest, ServerFault
+from ostraka.v1.common_pb2 import SERIALIZABLE, ResponseHeader
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import RangeRequest
+from ostraka.v1.watch_pb2 import ChangesResponse, Event, WatchRequest
+
+INITIAL_PAGE_KEYS: Final = 2000
+CLUSTER_REPLACED: Final = "another cluster has replaced the one that was watched, so the watch cannot continue"
+_NEXT_CHANGE: Final = 0
+"""The `until` of a request that waits for the next change, instead of ending at a revision."""
+
+_Argument = TypeVar("_Argument")
+
+
+class FeedSource(Protocol):
+    """Sends a feed's reads to the cluster. Both methods return a successful reply, or raise an OstrakaError."""
+
+    async def call(self, command: Command) -> Reply:
+        """Send a read for which the user is waiting, and fail if the cluster is unavailable."""
+
+    async def follow(self, command: Command) -> Reply:
+        """Send a read of a running watch, and keep trying during an outage."""
+
+
+class Batch(NamedTuple):
+    """The events of the keys `[start, end)` up to the revision `through`. It may be empty."""
+
+    start: bytes
+    end: bytes
+    events: Sequence[Event]
+    through: int
+    late: Sequence[Part] = ()
+    """The keys whose events extend beyond `through`, as in `Cursor.late`."""
+
+    def up_to(self, position: Cursor) -> Batch:
+        """Return the share of this batch that a position includes. The batch must lie within one of its parts."""
+        revision = position.revision_of_part(self.start)
+        if self.through <= revision:
+            return self
+
+        events = [event for event in self.events if event.kv.mod_revision <= position.revision_of(event.kv.key)]
+        late = [
+            (max(start, self.start), min(end or self.end, self.end or end), min(reached, self.through))
+            for start, end, reached in position.late
+            if (not end or self.start < end) and (not self.end or start < self.end)
+        ]
+        return Batch(self.start, self.end, events, revision, late)
+
+
+class InitialPage(NamedTuple):
+    """Some of the keys that exist at the start of a watch, as puts. All pages precede all batches."""
+
+    events: Sequence[Event]
+    is_last: bool
+
+
+@dataclass(slots=True, eq=False)
+class _WatchedPart:
+    """A part of the key range that lies in one shard, as far as the feed knows.
+
+    Once the feed has begun to poll it, a part is in one of three states:
+
+    - Polling: `task` is running. `Feed._ready` may have an empty batch, which only reports progress.
+    - Paused: `task` has ended, and `Feed._ready` has a batch with events. `Feed.take` resumes the polling.
+    - Finished: `revision` has reached `end_revision`.
+    """
+
+    start_key: bytes
+    end_key: bytes
+    """The exclusive end of the part, or b"" if it has no upper bound."""
+    revision: int
+    """The revision up to which the part's changes have been read."""
+    end_revision: float = inf
+    """The revision at which the watch ends, or infinity if it has no end."""
+    goal: int = 0
+    """A revision that the part must report as soon as it has reached it, even without events."""
+    is_unsettled: bool = False
+    """Whether the latest response has said that the keys at `revision` may lack a committed transaction."""
+    task: asyncio.Task[None] | None = None
+
+    def spans(self, boundary: bytes) -> bool:
+        """Return whether the part has keys on both sides of a boundary."""
+        return self.start_key < boundary and (not self.end_key or boundary < self.end_key)
+
+
+class Feed:
+    """Produces the batches of one watch. Call `start` once, then `wait` and `take` in turn, and finally `close`.
+
+    If the initial state is requested, the feed first reads it one page at a time, and `_page_task` stays set until its
+    page has been taken. It then follows all parts concurrently. The first error in any task stops all of them.
+    """
+
+    def __init__(
+        self,
+        request: WatchRequest,
+        source: FeedSource,
+        background: Background,
+        clock: Clock,
+        pacer: BulkPacer | None = None,
+    ) -> None:
+        """Create a feed. Raises ValueError if the options contradict each other, or a position is unsuitable.
+
+        With a `pacer`, the pages of the initial state grow if the cluster is distant.
+        """
+        _check_options(request)
+        self._request = request
+        self._source = source
+        self._background = background
+        self._clock = clock
+        self._pacer = pacer
+        self._page_keys = growing(INITIAL_PAGE_KEYS)
+        self._keys_only = False
+        self._start_key = request.key
+
+        # In a request, an empty end means a single key. In a part or a cursor, it means that there is no upper bound.
+        if not request.range_end:
+            self._end_key = next_key(request.key)
+        elif request.range_end == END_OF_KEYS:
+            self._end_key = b""
+        else:
+            self._end_key = request.range_end
+
+        self._start_position = self._requested_start_position()
+        """The position at which the watch starts. If the request has none, it is None until `start`."""
+        self._end_position = self._requested_end_position()
+        self._has_late_keys = False
+        self._expected_clusters = {request.after.cluster, request.until.cluster} - {0}
+        """The clusters that the request's positions name. If there are two, `start` fails."""
+        is_one_cluster = len(self._expected_clusters) < 2  # The revisions of different clusters cannot be compared.
+        if is_one_cluster and self._ends_before_start():
+            raise ValueError("the end position precedes the start position: `until` must not be older than `after`")
+
+        self.cluster = 0
+        """The id of the cluster that has responded, or 0."""
+        self.has_clocks = False
+        """Whether the cluster has several shards, and can take snapshots of them."""
+        self._parts: list[_WatchedPart] = []
+        self._ready: dict[_WatchedPart, Batch] = {}
+        """The batch of each part that has not been taken yet."""
+        self._page: InitialPage | None = None
+        self._page_task: asyncio.Task[None] | None = None
+        self._error: Exception | None = None
+        self._is_closed = False
+        self._changed = asyncio.Event()
+
+    async def start(self, *, keys_only: bool = False) -> Cursor:
+        """Determine and return the position at which the watch starts, and check that it can start there.
+
+        With `keys_only`, the initial state has no values.
+        """
+        self._keys_only = keys_only
+        try:
+            start_position = await self._begin()
+            return start_position._replace(cluster=self.cluster)
+        except (Compacted, FutureRevision, InvalidRequest):
+            # A position of another cluster can cause any of these errors before a response has identified the cluster.
+            # One more read identifies it, and raises the more precise error if it is not the expected one.
+            if self._expected_clusters and not self.cluster:
+                await self.current_position()
+            raise
+
+    async def _begin(self) -> Cursor:
+        """Divide the range into one part for each shard, start reading, and return the start position."""
+        request = self._request
+        for revision in (request.after_revision, request.until_revision):
+            if revision:
+                await self._check_unambiguous(revision)
+
+        start_position = self._start_position
+        if start_position is None:
+            start_position = await self.current_position()
+            if request.initial and self.has_clocks and len(start_position.starts) > 1:
+                start_position = await self.snapshot(self._source.call) or start_position
+        self._parts = _parts_between(start_position, self._end_position)
+
+        # A request for no revisions does not wait. It finds the end of the shard, and makes an error such as Compacted
+        # appear at the start of the watch.
+        for part in self._parts:  # The list grows if a part spans shards.
+            reply = await self._source.call(self._changes_command(part, part.revision, until=part.revision))
+            response = reply.changes
+            self._check_cluster(response.header)
+            if response.end:
+                self._divide(part, response.end)
+
+        # Each part advances separately from now on, so the position gets the same boundaries.
+        self._start_position = start_position.divided(part.start_key for part in self._parts)
+        self._has_late_keys = bool(start_position.late or (self._end_position and self._end_position.late))
+
+        if request.initial:
+            self._page_task = self._run(self._read_page, self._start_key)
+        else:
+            self._start_polling_all()
+        return self._start_position
+
+    async def current_position(self) -> Cursor:
+        """Return a position that includes every write to the watched keys that has been acknowledged.
+
+        A linearizable read provides it, because such a read also waits for cross-shard transactions to be resolved.
+        A read index alone would miss a transaction that is acknowledged but unresolved.
+        """
+        response = (await self._source.call(self._count_nothing())).range
+        self._check_cluster(response.header)
+        if response.HasField("position"):
+            return Cursor.within(response.position, self._start_key, self._end_key)
+        return Cursor((self._start_key,), (response.read_revision,), self._end_key)
+
+    async def snapshot(self, send: Callable[[Command], Awaitable[Reply]] | None = None) -> Cursor | None:
+        """Return the position of a snapshot of the watched keys, or None if the cluster cannot take one yet.
+
+        By default, this keeps trying during an outage.
+        """
+        response = await request_snapshot(send or self._source.follow, [(self._start_key, self._end_key)])
+        if response is None:
+            return None
+        self._check_cluster(response.header)
+        return Cursor.within(response.position, self._start_key, self._end_key)
+
+    @property
+    def is_at_snapshot(self) -> bool:
+        """Whether the batches so far are known to end at a snapshot, or the cluster cannot take a better one."""
+        return not self.has_clocks or (len(self._parts) == 1 and not self._parts[0].is_unsettled)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the feed was closed, or has reached its end position and everything has been taken."""
+        if self._is_closed:
+            return True
+        if self._ready or self._page_task or self._error:
+            return False
+        return all(part.revision >= part.end_revision for part in self._parts)
+
+    async def wait(self, deadline: float = inf) -> None:
+        """Wait until `take` has a result or an error, the feed has ended, or the clock has reached `deadline`."""
+        if self._ready or self._page or self._error or self.has_ended:
+            return
+        self._changed.clear()
+        timer = None if deadline == inf else self._clock.call_at(deadline, self._changed.set)
+        try:
+            await self._changed.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def take(self) -> Sequence[Batch | InitialPage]:
+        """Return what has arrived, and request more. Once all has been taken, raise the error that ended the feed."""
+        page = self._page
+        if page is not None:
+            self._page = self._page_task = None
+            if page.is_last:
+                self._start_polling_all()
+            else:
+                last_key = page.events[-1].kv.key
+                self._page_task = self._run(self._read_page, next_key(last_key))
+            return (page,)
+
+        ready, self._ready = self._ready, {}
+        if not ready and self._error is not None:
+            raise self._error
+
+        # A part stops polling when it has events, and continues only now. The consumer's pace is the flow control.
+        for part, batch in ready.items():
+            if batch.events:
+                self._start_polling(part)
+        return list(ready.values())
+
+    def hurry(self, goal: Cursor) -> None:
+        """Produce batches up to `goal` without waiting for a change. The initial state must have been taken."""
+        goal = goal.rounded_up()
+
+        # A part needs a single goal, so it is divided wherever the goal's position has a shard boundary.
+        for key in goal.starts:
+            spanning = [part for part in self._parts if part.spans(key)]
+            for part in spanning:
+                self._start_polling(self._divide(part, key))
+                self._restart(part)
+
+        # Changes to other keys would not end a long poll, so it is replaced by a request that ends at the goal.
+        for part in self._parts:
+            had_no_goal = part.goal <= part.revision
+            part.goal = max(part.goal, goal.revision_of(part.start_key))
+            if had_no_goal and part.goal > part.revision:
+                self._restart(part)
+
+    def close(self) -> None:
+        """Withdraw all requests, and discard the batches that have not been taken."""
+        self._is_closed = True
+        self._ready = {}
+        self._page = None
+        self._error = None
+        self._stop()
+
+    # Starting
+
+    def _requested_start_position(self) -> Cursor | None:
+        """Return the position after which the request starts, or None if it starts at the current one."""
+        if self._request.HasField("after"):
+            return Cursor.within(self._request.after, self._start_key, self._end_key)
+        if self._request.HasField("after_revision"):
+            return self._cursor_at(self._request.after_revision, option="after_revision")
+        return None
+
+    def _requested_end_position(self) -> Cursor | None:
+        """Return the position at which the request ends, or None if it has no end."""
+        if self._request.HasField("until"):
+            return Cursor.within(self._request.until, self._start_key, self._end_key)
+        if self._request.HasField("until_revision"):
+            return self._cursor_at(self._request.until_revision, option="until_revision")
+        return None
+
+    def _ends_before_start(self) -> bool:
+        if self._start_position is None or self._end_position is None:
+            return False
+        return not self._end_position.has_reached(self._start_position)
+
+    def _cursor_at(self, revision: int, *, option: str) -> Cursor:
+        """Return the position of all watched keys at one revision. Raises ValueError, which names `option`, for 0."""
+        if not revision:
+            raise ValueError(f"{option} must be at least 1, which is the revision of an empty shard")
+        return Cursor((self._start_key,), (revision,), self._end_key)
+
+    async def _check_unambiguous(self, revision: int) -> None:
+        """Raise an error unless the watched keys were in one shard at this revision, by reading at that revision."""
+        command = self._count_nothing()
+        command.range.revision = revision
+        # A watch can start one revision before the oldest that a read accepts, so it may work despite Compacted.
+        with suppress(Compacted):
+            await self._source.call(command)
+
+    def _count_nothing(self) -> Command:
+        """Return a read of the watched keys that returns only its position, without keys or a count."""
+        key, range_end = self._request.key, self._request.range_end
+        return Command(range=RangeRequest(key=key, range_end=range_end, count_only=True, without_count=True))
+
+    async def _read_page(self, start_key: bytes) -> None:
+        assert self._start_position is not None, "`start` must have determined the position"
+        # The position determines the result, so the read needs no read index.
+        request = RangeRequest(key=start_key, range_end=self._request.range_end, position=self._start_position.wire())
+        request.limit = int(self._page_keys.size)
+        request.strength = SERIALIZABLE
+        request.without_count = True
+        request.keys_only = self._keys_only
+
+        began = self._clock.now()
+        response = (await self._source.follow(Command(range=request))).range
+        self._check_cluster(response.header)
+        if response.more and not response.kvs:
+            raise ServerFault("the node returned an empty page of the initial state but reported that more keys follow")
+        if response.more and self._pacer is not None:
+            limit_and_usage = self._page_keys, len(response.kvs)
+            await self._pacer.after_batch(response.kvs[-1].key, began, limit_and_usage)
+
+        self._page = InitialPage([Event(kv=kv) for kv in response.kvs], is_last=not response.more)
+        self._changed.set()
+
+    # Polling
+
+    def _start_polling_all(self) -> None:
+        for part in self._parts:
+            self._start_polling(part)
+
+    def _start_polling(self, part: _WatchedPart) -> None:
+        part.task = self._run(self._poll, part) if part.revision < part.end_revision else None
+
+    def _restart(self, part: _WatchedPart) -> None:
+        """Replace the request that a part has in flight, if it has one."""
+        if part.task is not None:
+            was_running = part.task.cancel()
+            if was_running:
+                self._start_polling(part)
+
+    async def _poll(self, part: _WatchedPart) -> None:
+        """Request a part's changes until there are events.
+
+        A batch without events is replaced by the next one, so an idle watch keeps a recent position at no cost in
+        memory.
+        """
+        while part.revision < part.end_revision:
+            events, through = await self._read_revisions(part)
+            part.revision = through
+            batch = Batch(part.start_key, part.end_key, events, through)
+            if self._has_late_keys:
+                batch = self._within_positions(batch)
+            self._ready[part] = batch
+            self._changed.set()
+            if batch.events:
+                return
+
+    def _within_positions(self, batch: Batch) -> Batch:
+        """Drop the events before the start and after the end, which a part reads because of late keys."""
+        assert self._start_position is not None
+        revision_of = self._start_position.revision_of
+        events = [event for event in batch.events if event.kv.mod_revision > revision_of(event.kv.key)]
+        batch = batch._replace(events=events)
+        return batch if self._end_position is None else batch.up_to(self._end_position)
+
+    async def _read_revisions(self, part: _WatchedPart) -> tuple[Sequence[Event], int]:
+        """Return the next events of a part, in whole revisions, and the revision that they reach."""
+        if part.goal > part.revision:
+            until = part.goal
+        elif part.end_revision == inf:
+            until = _NEXT_CHANGE
+        else:
+            until = int(part.end_revision)
+
+        response = await self._read(part, part.revision, from_key=b"", until=until)
+        if response.end:  # The shard has been split, and no longer has the keys from there on.
+            self._start_polling(self._divide(part, response.end))
+
+        # A large revision takes several responses, but is delivered whole.
+        events = list(response.events)
+        while response.next_key:
+            response = await self._read(part, response.through, from_key=response.next_key, until=until)
+            if response.end:
+                # The events so far may include keys of the new part, so both halves read the revision again.
+                self._start_polling(self._divide(part, response.end))
+                return (), part.revision
+            events += response.events
+        return events, response.through
+
+    async def _read(self, part: _WatchedPart, after: int, from_key: bytes, until: int) -> ChangesResponse:
+        command = self._changes_command(part, after, until=until)
+        command.changes.from_key = from_key
+        command.changes.continuing = True
+        response = (await self._source.follow(command)).changes
+        self._check_cluster(response.header)
+        part.is_unsettled = response.unsettled
+        return response
+
+    def _changes_command(self, part: _WatchedPart, after: int, *, until: int) -> Command:
+        """Build the request for a part's changes after a revision, until another revision or `_NEXT_CHANGE`."""
+        command = Command()
+        options = self._request
+        request = command.changes
+        request.key = part.start_key
+        request.after = after
+        request.until = until
+        if options.range_end:
+            request.range_end = part.end_key or END_OF_KEYS
+        # This test only saves time. Most watches have none of these options, and need no assignments.
+        if options.prev_kv or options.no_puts or options.no_deletes:
+            request.prev_kv = options.prev_kv
+            request.no_puts = options.no_puts
+            request.no_deletes = options.no_deletes
+        return command
+
+    def _divide(self, part: _WatchedPart, key: bytes) -> _WatchedPart:
+        """Move the keys from `key` on to a new part at the same revision, and return that part."""
+        upper = _WatchedPart(key, part.end_key, part.revision, part.end_revision, part.goal)
+        self._parts.append(upper)
+        part.end_key = key
+
+        batch = self._ready.get(part)
+        if batch is not None and not batch.events:
+            # The lower part's next batch will replace this one, so the upper part needs its own record of the progress.
+            self._ready[upper] = batch._replace(start=key)
+        return upper
+
+    def _check_cluster(self, header: ResponseHeader) -> None:
+        """Raise Compacted if a response is from another cluster than the request's positions or earlier responses."""
+        check_same_cluster(self._expected_clusters, header.cluster)
+        self.cluster = self.cluster or header.cluster
+        if header.time:
+            self.has_clocks = True
+        if header.cluster != self.cluster:
+            raise Compacted(CLUSTER_REPLACED)
+
+    def _run(
+        self, step: Callable[[_Argument], Coroutine[Any, Any, None]], argument: _Argument
+    ) -> asyncio.Task[None] | None:
+        """Run a step in the background, unless the feed has stopped. If it fails, the feed ends with its error."""
+
+        async def run() -> None:
+            try:
+                await step(argument)
+            except Exception as error:
+                self._error = error
+                self._stop()
+
+        if self._is_closed or self._error:
+            return None
+        return self._background.start(run())
+
+    def _stop(self) -> None:
+        for task in (self._page_task, *(part.task for part in self._parts)):
+            if task is not None:
+                task.cancel()
+        self._changed.set()
+
+
+def _parts_between(start_position: Cursor, end_position: Cursor | None) -> list[_WatchedPart]:
+    """Return the parts of a watch that runs from one position to another, or indefinitely."""
+    if end_position is None:
+        return [_WatchedPart(start_key, end_key, revision) for start_key, end_key, revision in start_position.parts()]
+
+    # A part needs a single end revision, so the range is also divided at the boundaries of the end position.
+    end_position = end_position.rounded_up()
+    return [
+        _WatchedPart(start_key, end_key, revision, end_revision=end_position.revision_of(start_key))
+        for start_key, end_key, revision in start_position.divided(end_position.starts).parts()
+    ]
+
+
+def _check_options(request: WatchRequest) -> None:
+    if not request.key:
+        raise ValueError("the key is empty: pass a key of at least one byte, or watch a prefix")
+    if request.range_end not in (b"", END_OF_KEYS) and request.range_end <= request.key:
+        raise ValueError("the range to watch is empty: its end must sort after its first key")
+    if request.WhichOneof("stop") and not request.WhichOneof("start"):
+        raise ValueError("a watch with an end position needs a start position: pass `after` as well as `until`")
+    if request.no_puts and request.initial:
+        raise ValueError("the initial state is delivered as puts: do not filter out puts, or do not request that state")

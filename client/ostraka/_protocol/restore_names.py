@@ -1,0 +1,19 @@
+"""The name under which the shards record a restore. It tells people and nodes where the data has come from."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_SOURCE: Final = re.compile(r"cut .* of cluster ([0-9a-f]{16})")
+
+
+def name_of(cut: str, cluster_id: str) -> str:
+    """Return the name for a restore of the cut with this description, from a backup of that cluster."""
+    return f"cut {cut} of cluster {cluster_id}"
+
+
+def source_of(name: str) -> int:
+    """Return the id of the cluster in a restore's name, or 0 if it has none, as after an import from etcd."""
+    match = _SOURCE.fullmatch(name)
+    return int(match[1], 16) if match else 0

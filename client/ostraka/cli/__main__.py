@@ -1,7 +1,0 @@
-"""Makes `python -m ostraka.cli` equivalent to `ostraka`."""
-
-from __future__ import annotations
-
-from ostraka.cli import main
-
-main()

@@ -1,1 +1,0 @@
-"""The parts of `ostraka queue work`. `recipes/queue/WORKER.md` has its rules."""
