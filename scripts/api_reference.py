@@ -33,6 +33,7 @@ WITH_CONSTRUCTOR = {
 
 WITHOUT_MEMBERS = {
     "ostraka.Client",
+    "ostraka.Semaphore",
     "ostraka.aio.Subscription",
     "ostraka.aio.Watch",
     "ostraka.integrations.celery.Scheduler",

@@ -27,7 +27,8 @@ from types import ModuleType
 from typing import Final
 
 from ostraka import aio
-from ostraka.locks import BaseLock
+from ostraka._aio.locks.lock import BaseLock
+from ostraka._util.public import defining_module
 from scripts.blocking_methods import CREATES, IMPORTS, METHODS, Body
 from scripts.blocking_modules import RENAMED, TRANSLATIONS, Translation
 from scripts.documents import ROOT
@@ -35,7 +36,7 @@ from scripts.documents import ROOT
 SDK: Final = ROOT / "client" / "ostraka"
 GENERATED: Final = SDK / "_blocking" / "generated"
 TRANSLATED: Final = {SDK / name: translation for name, translation in TRANSLATIONS.items()}
-SOURCES: Final = [SDK / "sync.py", *sorted(set(GENERATED.parent.glob("[a-z]*.py")) - TRANSLATED.keys())]
+SOURCES: Final = sorted(GENERATED.parent.glob("[a-z]*.py"))
 
 ORIGINALS: Final[dict[str, type]] = {
     kind.__name__.replace("Scan", "Rows"): kind
@@ -46,7 +47,7 @@ ORIGINALS: Final[dict[str, type]] = {
 
 _OWN_DOCSTRINGS: Final = {"BaseLock", "Client", "Rows", "Subscription", "Watch"}
 """The classes and methods that need a different explanation for threads."""
-_KEPT_DECORATORS: Final = "overload", "deprecated(", "warns_of_positional_end"
+_KEPT_DECORATORS: Final = "overload", "property", "rejects_"
 _HEADER: Final = '''\
 """The generated methods of the classes in `{module}`.
 
@@ -191,7 +192,7 @@ def _base_class(original: type, imports: set[str]) -> str:
 def _method(original: type, name: str, body: Body, imports: set[str]) -> Iterator[str]:
     """Yield the source of a blocking method's overloads and of the method, and add the imports that they need."""
     owner = next(each for each in original.__mro__ if name in vars(each))
-    home = sys.modules[owner.__module__]
+    home = sys.modules[defining_module(owner)]
     members = _classes(Path(inspect.getfile(home)))[owner.__name__].body
 
     for method in (copy.deepcopy(each) for each in members if isinstance(each, Function) and each.name == name):
@@ -221,7 +222,7 @@ def _method(original: type, name: str, body: Body, imports: set[str]) -> Iterato
 def _arguments(method: Function, body: Body) -> str:
     """Return the arguments that pass on all parameters of a method.
 
-    Optional ones are passed by name, so that the asyncio `delete` does not warn of a positional `end`.
+    Optional ones are passed by name, so that only the blocking method checks the form of the call.
     """
     parameters = method.args
     names = [each.arg for each in (*parameters.args[1:], *parameters.kwonlyargs)]

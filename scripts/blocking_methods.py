@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from ostraka import aio
-from ostraka.locks import BaseLock
+from ostraka._aio.locks.lock import BaseLock
 
 
 @dataclass(frozen=True, eq=False)
@@ -34,6 +34,18 @@ SHORT_IF_ATOMIC: Final = Body("""
         return self._call(lambda inner: inner.{name}({arguments}), is_short=atomic)
 """)
 """Runs a call that is one request by default, and any number of requests with `atomic=False`."""
+
+FORWARDS: Final = Body("return self._inner.{name}({arguments})")
+"""Calls a plain method that neither waits nor touches the event loop, on the calling thread."""
+
+READS: Final = Body("return self._inner.{name}")
+"""Reads a property on the calling thread."""
+
+READS_AS_CALLER: Final = Body("""
+    with called_here():
+        return self._inner.{name}
+""")
+"""Reads a property whose value depends on the thread that owns the object."""
 
 CANCELS: Final = Body("self._call_soon(self._inner.{name})")
 """Calls a plain method on the loop thread, after the calls that were already submitted."""
@@ -89,18 +101,20 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import TypeVar, cast
 
-from ostraka import aio, locks
+from ostraka import aio
+from ostraka._aio.locks import lock as locks
 from ostraka._blocking.locks import in_a_thread
-from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.loop_thread import Portal, called_here
 from ostraka._blocking.node_changes import ChangeWaiter
 from ostraka._blocking.wrapping import Once, Wrapper
-from ostraka._browse.iterators import BlockingItems
-from ostraka._calls.bulk import awaiting_partial_write
+from ostraka._protocol.browse.iterators import BlockingItems
+from ostraka._core.calls.bulk import awaiting_partial_write
 """
 """The imports that the classes and bodies need. Each generated module keeps only those that it uses."""
 
 METHODS: Final[dict[type, dict[Body, str]]] = {
     aio.Client: {
+        READS: "balancer",
         CONSTRUCTS: "__init__",
         ITERATES: "ls history",
         SHORT: "get read put increment expire ttl count txn position ping",
@@ -118,15 +132,31 @@ METHODS: Final[dict[type, dict[Body, str]]] = {
             revoke_token
         """,
     },
-    aio.Transaction: {SHORT: "get commit holds", WAITS: "range"},
-    aio.Lease: {WAITS: "renew", RELEASES: "revoke"},
-    BaseLock: {RELEASES: "release", WAITS: "extend reacquire owned", CANCELS: "cancel"},
+    aio.Transaction: {
+        FORWARDS: "put increment delete enqueue require outside",
+        SHORT: "get commit holds",
+        WAITS: "range",
+    },
+    aio.Lease: {READS: "id ttl lost", WAITS: "renew", RELEASES: "revoke"},
+    BaseLock: {
+        READS: "name",
+        READS_AS_CALLER: "token fence",
+        RELEASES: "release",
+        WAITS: "extend reacquire owned",
+        CANCELS: "cancel",
+    },
     aio.Lock: {WAITS: "locked contenders info release_by_force"},
-    aio.Election: {WAITS: "proclaim leader", RELEASES: "resign", CANCELS: "cancel"},
+    aio.Election: {READS_AS_CALLER: "fence", WAITS: "proclaim leader", RELEASES: "resign", CANCELS: "cancel"},
     aio.Permit: {WAITS: "locked holders contenders"},
-    aio.ReadWriteLock: {WAITS: "holders contenders", CANCELS: "cancel"},
-    aio.Barrier: {WAITS: "wait", CANCELS: "cancel"},
-    aio.Registration: {WAITS: "update", RELEASES: "close"},
-    aio.Job: {WAITS: "ack"},
-    aio.Queue: {WAITS: "put get_or_put size stats jobs job retry retry_failed delete purge", CANCELS: "cancel"},
+    aio.ReadWriteLock: {READS: "name", WAITS: "holders contenders", CANCELS: "cancel"},
+    aio.Barrier: {READS: "name parties", WAITS: "wait", CANCELS: "cancel"},
+    aio.Registration: {READS_AS_CALLER: "registered taken", WAITS: "update", RELEASES: "close"},
+    aio.Job: {READS: "id queue value text deliveries attempts lost", FORWARDS: "json", WAITS: "ack"},
+    aio.Queue: {
+        READS: "name",
+        WAITS: "put get_or_put size stats jobs job reschedule retry retry_failed delete purge",
+        FORWARDS: "stop",
+        CANCELS: "cancel",
+    },
+    aio.Watch: {READS: "position closed"},
 }

@@ -27,30 +27,31 @@ RENAMED: Final = {
     "__anext__": "__next__",
     "anext": "next",
     "Scan": "Rows",
+    'public("ostraka.aio': 'public("ostraka',
     "TypedScan": "TypedRows",
-    "from ostraka._calls.scan import": "from ostraka._blocking.rows import",
-    "from ostraka._typed.decoding import": "from ostraka._blocking.decoding import",
-    "from ostraka._typed.queue import": "from ostraka._blocking.typed_queue import",
-    "from ostraka.cache import": "from ostraka._blocking.watches import",
-    "from ostraka.recipes.queue import": "from ostraka._blocking.queue import",
-    "from ostraka.transactions import": "from ostraka._blocking.transactions import",
-    "from ostraka.watches import": "from ostraka._blocking.watches import",
+    "from ostraka._core.calls.scan import": "from ostraka._blocking.rows import",
+    "from ostraka._aio.typed.decoding import": "from ostraka._blocking.decoding import",
+    "from ostraka._aio.typed.queue import": "from ostraka._blocking.generated.typed_queue import",
+    "from ostraka._aio.cache.cache import": "from ostraka._blocking.watches import",
+    "from ostraka._aio.queue import": "from ostraka._blocking.queue import",
+    "from ostraka._aio.transactions.transaction import": "from ostraka._blocking.transactions import",
+    "from ostraka._aio.watches.watch import": "from ostraka._blocking.watches import",
 }
 """The whole words that are replaced in every module."""
 
 _AWAITS_VALUE: Final = """
-            if inspect.isawaitable(value):
-                value = await value
+        if inspect.isawaitable(value):
+            value = await value
 """
 _REJECTS_COROUTINE: Final = """
-            if inspect.iscoroutine(value):
-                value.close()
-                raise TypeError("ostraka.Client cannot run an `async def` function: use ostraka.aio.Client")
+        if inspect.iscoroutine(value):
+            value.close()
+            raise TypeError("ostraka.Client cannot run an `async def` function: use ostraka.aio.Client")
 """
 
 TRANSLATIONS: Final = {
-    "_blocking/typed.py": Translation(
-        source="_typed/client.py",
+    "_blocking/generated/typed.py": Translation(
+        source="_aio/typed/client.py",
         subject="The typed client",
         omitted={"__await__"},
         replaced={
@@ -59,8 +60,8 @@ TRANSLATIONS: Final = {
             "        await self._raw.__aenter__()\n": "",  # A blocking watch or cache has already started.
         },
     ),
-    "_blocking/typed_queue.py": Translation(
-        source="_typed/queue.py",
+    "_blocking/generated/typed_queue.py": Translation(
+        source="_aio/typed/queue.py",
         subject="The typed queue",
         omitted={"PendingTypedJob"},
         replaced={

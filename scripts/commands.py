@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import click
 
-from ostraka.cli.app import COMMANDS
-from ostraka.cli.app import ostraka as group
+from ostraka._cli.app import COMMANDS
+from ostraka._cli.app import ostraka as group
 from scripts.documents import sentence_per_line, table
 
 SETTINGS = "serve"

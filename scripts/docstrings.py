@@ -15,6 +15,7 @@ from itertools import zip_longest
 from pkgutil import resolve_name
 from typing import Any, Final, NamedTuple
 
+from ostraka._util.public import defining_module
 from ostraka.txn import Compare, Operation
 from scripts.documents import sentence_per_line
 
@@ -150,7 +151,7 @@ def _own_attributes(scope: Any) -> dict[str, _Attribute]:
     if inspect.ismodule(scope):
         statements = _statements(scope.__name__)
     else:
-        statements = _body(_statements(scope.__module__), scope.__name__)
+        statements = _body(_statements(defining_module(scope)), scope.__name__)
         statements += _body(statements, "__init__")
 
     found: dict[str, _Attribute] = {}

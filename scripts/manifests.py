@@ -73,7 +73,7 @@ def _render(helm: str, *values: str) -> dict[str, str]:
 
 
 def _position(text: str) -> int:
-    order = ("PersistentVolumeClaim", "CronJob", "Deployment", "StatefulSet", "Service", "Issuer", "Certificate")
+    order = ("CronJob", "Deployment", "StatefulSet", "Service", "Issuer", "Certificate")
     kind = yaml.safe_load(text)["kind"]
     return order.index(kind) if kind in order else len(order)
 

@@ -16,10 +16,9 @@ from bench import (
     queues,
     returning_clients,
     steady_load,
-    watch_costs,
     watches,
 )
-from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, number, ratios, spread, verdict
+from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, is_clear, number, ratios, spread, verdict
 from bench.data_size import ETCD_BATCHED
 from bench.failover import FAULTS, PAUSE
 from bench.queue_peers import RQ
@@ -30,6 +29,7 @@ from bench.sites import values as site_values
 from bench.sites.network import Link
 from bench.slow_disks import FAILED as FAILED_REQUESTS
 from bench.slow_disks import LONGEST
+from bench.survey import summary
 from bench.transactions import ONE_SHARD, TWO_SHARDS
 from bench.transfers import FAILED, RUNS
 from bench.unary import ETCD_API, NATIVE
@@ -331,10 +331,9 @@ def _watches(result: Result) -> str:
     return _with_rounds(result, table(("Measurement", "Ostraka:", "etcd:", "Ratio:"), rows))
 
 
-def _watch_costs(result: Result) -> str:
-    cpu = watch_costs.CPU
-    columns = {"Ostraka": _figure(OSTRAKA, cpu), "etcd": _figure(ETCD, cpu), "Ratio": _ratio(OSTRAKA, ETCD, cpu)}
-    return f"{_by_load('CPU time (ms)', result.loads, columns)}\n\n{result.setup['rounds']} rounds."
+def _survey(result: Result) -> str:
+    title, *figures = summary.group_headings()
+    return table((title, *(f"{figure}:" for figure in figures)), summary.by_group(result.loads))
 
 
 def _many_clients(result: Result) -> str:
@@ -365,11 +364,6 @@ def _returning_clients(result: Result) -> str:
 def _balance(result: Result) -> str:
     (rounds,) = result.loads.values()
     return _with_rounds(result, _by_side("Balancer", rounds, {"Gets/s": RATE, "p99 (ms)": P99}))
-
-
-def _backup(result: Result) -> str:
-    (rounds,) = result.loads.values()
-    return _by_side(f"{result.setup['keys']:,} keys", rounds, {"Time (s)": "s", "Keys/s": RATE})
 
 
 def _large_shard_costs(result: Result) -> str:
@@ -458,6 +452,8 @@ def _measured_once(result: Result) -> str:
 
 def _headlines(python: Result, sites: Result, failover: Result) -> str:
     def row(title: str, rounds: Rounds, unit: str, figure: str = RATE) -> tuple[str, ...]:
+        if not is_clear(ratios(rounds, figure=figure)):  # The medians alone would suggest a winner.
+            title += " (no clear winner)"
         return title, *(f"{number(median(rounds[side][figure]))} {unit}" for side in (OSTRAKA, ETCD))
 
     rows = (
@@ -486,11 +482,10 @@ _TABLES = {
     "locks": _locks,
     "queues": _queues,
     "watches": _watches,
-    "watch-costs": _watch_costs,
+    "survey": _survey,
     "many-clients": _many_clients,
     "returning-clients": _returning_clients,
     "balance": _balance,
-    "backup": _backup,
     "large-shard": _large_shard,
     "many-leases": _many_leases,
 }

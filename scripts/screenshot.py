@@ -3,6 +3,7 @@
     .venv/bin/python -m scripts.screenshot         # docs/images/status-page.png: three nodes under a light load
     .venv/bin/python -m scripts.screenshot --map   # docs/images/shard-map.png: nine nodes that repair the loss of one
     .venv/bin/python -m scripts.screenshot --data  # docs/images/data-browser.png: a JSON value and its history
+    .venv/bin/python -m scripts.screenshot --locks # docs/images/locks.png: a lock with its holder and its waiters
 
 The script starts a temporary cluster on free ports, and captures the page in headless Chromium. `make tools` installs
 Chromium.
@@ -20,10 +21,10 @@ from pathlib import Path
 
 from selenium.webdriver import Chrome
 
-from ostraka._devcluster.plan import Node
-from ostraka._devcluster.ports import HOST
+from ostraka._util.clock import BootClock
 from ostraka.aio import Client
-from ostraka.clock import BootClock
+from ostraka.testing._devcluster.plan import Node
+from ostraka.testing._devcluster.ports import HOST
 from scripts.documents import ROOT
 from tests.e2e.foreground import in_foreground
 from tests.e2e.harness import configured, tool, until
@@ -38,6 +39,7 @@ LOAD_SECONDS = 60
 """Long enough to draw the charts of the page, which gain a point every 5 seconds."""
 
 DATA_PICTURE = ROOT / "docs" / "images" / "data-browser.png"
+LOCKS_PICTURE = ROOT / "docs" / "images" / "locks.png"
 
 MAP_PICTURE = ROOT / "docs" / "images" / "shard-map.png"
 MAP_NODES = 9
@@ -141,6 +143,25 @@ async def capture_history(page: Chrome, endpoints: list[str]) -> None:
     capture(page, DATA_PICTURE)
 
 
+async def capture_waiters(page: Chrome, endpoints: list[str]) -> None:
+    """Let several clients wait for a lock, and take the screenshot of its view."""
+
+    async def shows_waiters() -> bool:
+        return "checkout-4" in page.page_source
+
+    async with Client(endpoints, timeout=30) as client, asyncio.TaskGroup() as group:
+        tasks = []
+        for number in range(1, 5):
+            tasks.append(group.create_task(hold_lock(client, "orders/17", f"checkout-{number}")))
+            await BootClock().sleep(2)  # This gives each client its own time.
+
+        page.get(f"{page.current_url}locks#lock=orders/17")
+        await until(shows_waiters, "the page shows the waiters")
+        capture(page, LOCKS_PICTURE)
+        for task in tasks:
+            task.cancel()
+
+
 def take(directory: Path, scene: Callable[[Chrome, list[str]], Coroutine[None, None, None]]) -> None:
     """Open the status page of a cluster with three nodes and four shards, and let `scene` take the screenshot."""
     command = [tool("ostraka"), "dev", "--base-port", "0", *(f"--split-at={prefix}" for prefix in PREFIXES[1:])]
@@ -156,11 +177,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Retake a screenshot of the status page.")
     parser.add_argument("--map", action="store_true", help=f"take {MAP_PICTURE.name} instead of {PICTURE.name}")
     parser.add_argument("--data", action="store_true", help=f"take {DATA_PICTURE.name} instead of {PICTURE.name}")
+    parser.add_argument("--locks", action="store_true", help=f"take {LOCKS_PICTURE.name} instead of {PICTURE.name}")
     options = parser.parse_args()
 
     with tempfile.TemporaryDirectory() as name:
         if options.map:
             asyncio.run(take_map(Path(name)))
+        elif options.locks:
+            take(Path(name), capture_waiters)
         else:
             take(Path(name), capture_history if options.data else capture_under_load)
 

@@ -42,7 +42,6 @@ PARTS = (
         "Writes 3 GB to uneven shards under changing names. Checks that memory, open files and disk use level off.",
     ),
     _scenario("upgrade", "Upgrades and downgrades a cluster node by node under load, then finishes the upgrade."),
-    _scenario("upgrade-all", "Upgrades and downgrades a cluster of each release under a light load, with snapshots."),
     _scenario(
         "replace-nodes",
         "Replaces a dead, a wiped and a running node under load, five times. Checks linearizability and atomicity.",

@@ -15,7 +15,7 @@ from random import Random
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
-from ostraka._shared.row_hash import hash_rows
+from ostraka._protocol.row_hash import hash_rows
 from ostraka_server.access import pages
 from ostraka_server.access.changes import ChangeError
 from ostraka_server.access.freshness import Stamp

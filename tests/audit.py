@@ -27,6 +27,7 @@ TRANSIENT: Mapping[str, Set[str]] = {
     "History": {"_changed"},
     "KeyRange": {"first_configuration"},  # It is read only while loading, into a configuration that is compared.
     "RevisionTimes": {"_dirty"},
+    "Timeline": {"_changed", "_recent_since", "_recent_times", "_recent_revisions", "_recent_late"},
     "Sessions": {"evicted", "repeats", "_removed", "_saved_uses", "_uses"},
     "Staging": {"_changed", "ended_reads"},
     "Leases": {"_touched", "_touched_keys", "_is_time_changed", "_heap", "_holders", "_is_claimed", "_changes"},
@@ -38,7 +39,7 @@ TRANSIENT: Mapping[str, Set[str]] = {
     "Acceptor": {"promised_durably", "_marked_through"},
 }
 """The transient fields of each class: changes since the last flush or notification, counters since the process started,
-queue positions that may be stale, and open files.
+queue positions that may be stale, the recent times that a replica may forget, and open files.
 """
 
 CANONICAL: Mapping[type, Callable[[Any], object]] = {

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ostraka.cli.certificate_authority import Authority
-from ostraka.cli.commands.security.certs import Subject, create_certificates
+from ostraka._cli.certificate_authority import Authority
+from ostraka._cli.commands.security.certs import Subject, create_certificates
 
 EXPIRED = -1 / 48
 """The validity, in days, of a certificate that expired 30 minutes ago."""

@@ -1,13 +1,13 @@
 """Divides the deep and the long tier between `.ci/run` and `.ci/release`. `DESIGN.md` explains the rules."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple
 
 import pytest
 
 from tests.stored_times import shared_fixtures
-from tests.tiers import Tier, by_function, tier_of
+from tests.tiers import Tier, by_function, quick_sample, tier_of
 
 
 class Limits(NamedTuple):
@@ -43,23 +43,36 @@ def select(items: Sequence[pytest.Item], check: Check, seconds: Mapping[str, flo
     in_ci = {item for item in eligible if item.get_closest_marker("ci")}
     set_up_anyway = {fixture for item in in_ci for fixture in shared_fixtures(item)}
 
-    candidates = [item for item in eligible if item not in in_ci and _is_divided_by_time(item)]
+    candidates = [item for item in eligible if item not in in_ci and tier_of(item) is Tier.DEEP]
+    in_quick_tier = quick_sample(items)
     for function, cases in by_function(candidates).items():
         folder = function.removeprefix("tests/").partition("/")[0]
         limits = LIMITS.get(folder, USUAL_LIMITS)
 
         # A function or a fixture without a stored time is new, and new code has the most bugs. It counts as free.
         parts = {function} | (shared_fixtures(cases[0]) - set_up_anyway)
-        if all(seconds.get(part, 0.0) <= limits.case_seconds for part in parts):
+        if any(seconds.get(part, 0.0) > limits.case_seconds for part in parts):
+            continue
+        if _is_scaled(cases[0]):
+            in_ci.update(_other_cases(cases, in_quick_tier))
+        else:
             in_ci.update(_sample(cases, seconds.get(function, 0.0), limits.function_seconds))
 
     return in_ci if check is Check.CI else set(slower) - in_ci
 
 
-def _is_divided_by_time(item: pytest.Item) -> bool:
-    # The quick tier has already run a scaled test at a small size.
-    is_scaled = any(item.get_closest_marker(name) for name in ("scaled", "hypothesis"))
-    return tier_of(item) is Tier.DEEP and not is_scaled
+def _is_scaled(item: pytest.Item) -> bool:
+    return any(item.get_closest_marker(name) for name in ("scaled", "hypothesis"))
+
+
+def _other_cases(cases: Sequence[pytest.Item], in_quick_tier: Collection[pytest.Item]) -> Iterator[pytest.Item]:
+    """Yield the cases of a scaled function that differ by more than a seed from each other and from the quick tier."""
+    covered = {_distinguishing_values(case) for case in cases if case in in_quick_tier}
+    for case in cases:
+        values = _distinguishing_values(case)
+        if values not in covered:
+            covered.add(values)
+            yield case
 
 
 def _sample(cases: Sequence[pytest.Item], case_seconds: float, seconds_max: float) -> Collection[pytest.Item]:
@@ -80,7 +93,7 @@ def _sample(cases: Sequence[pytest.Item], case_seconds: float, seconds_max: floa
     return chosen
 
 
-def _distinguishing_values(case: pytest.Item) -> set[tuple[str, str]]:
+def _distinguishing_values(case: pytest.Item) -> frozenset[tuple[str, str]]:
     """Return the name and the value of each parameter except the seed. A value is text, because it may be mutable."""
     parameters = case.callspec.params if hasattr(case, "callspec") else {}
-    return {(name, repr(value)) for name, value in parameters.items() if name != SEED}
+    return frozenset((name, repr(value)) for name, value in parameters.items() if name != SEED)

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
-from ostraka._devcluster.launcher import Launcher, log_tail
+from ostraka.testing._devcluster.launcher import Launcher, log_tail
 
 LOG_LINES = 20
 

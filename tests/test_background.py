@@ -1,4 +1,4 @@
-"""Work that fails after its caller has lost interest is not logged as an unhandled exception."""
+"""A background task that fails is logged, unless a caller handles its errors or has lost interest in it."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 import uvloop
 
-from ostraka._shared.background import shielded
-from ostraka._shared.pacing import BulkPacer
-from ostraka._shared.waiting import within
-from ostraka.backup import pages
-from ostraka.clock import BootClock, next_turn
-from ostraka.position import Position
+from ostraka._protocol.pacing import BulkPacer
+from ostraka._protocol.position import Position
+from ostraka._util.background import Background, ignore_outcome, shielded
+from ostraka._util.clock import BootClock, next_turn
+from ostraka._util.waiting import within
+from ostraka.backup import _pages as pages
 from ostraka.v1.kv_pb2 import RangeResponse
 from ostraka_server.config import Address
 from ostraka_server.peers.sockets import TcpSockets
@@ -70,6 +70,21 @@ def test_work_under_a_deadline_is_not_logged(work: Work) -> None:
         await within(clock, clock.now() + 1000, work())
 
     assert asyncio.run(logged_when_cancelled(wait)) == []
+
+
+@pytest.mark.parametrize("is_ignored", [False, True])
+def test_a_failed_task_is_logged_while_its_owner_still_holds_it(is_ignored: bool) -> None:
+    async def logged() -> list[str]:
+        errors: list[str] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(str(context["exception"])))
+        background = Background()
+        task = background.start(fail())
+        if is_ignored:
+            ignore_outcome(task)
+        await background.ended()
+        return errors
+
+    assert asyncio.run(logged()) == ([] if is_ignored else ["failed"])
 
 
 def test_a_shielded_task_continues_and_is_not_logged() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.transport.connection import COMMAND_BYTES_MAX
+from ostraka._transport.connection import COMMAND_BYTES_MAX
 from ostraka_server.config import SEGMENT_OVERHEAD_BYTES, Address, Config, ConfigError, Limits, Member, Paxos
 from ostraka_server.disk.log import LogConfig
 from tests.config_flags import FLAGS
@@ -294,7 +294,7 @@ def test_channelz_is_off_by_default() -> None:
 
 
 def test_a_wildcard_address_is_allowed_with_an_advertised_address() -> None:
-    addresses = {"listen_client": "0.0.0.0:7401", "advertise_client": "db1.example:7401"}
+    addresses = {"listen_client": "0.0.0.0:7401", "advertise_client": "db1.example:7401", "require_tls": "false"}
     config = Config.from_sources(None, {}, FLAGS | addresses | {"members": "n1=127.0.0.1:7501/db1.example:7401"})
     assert str(config.advertise_client) == "db1.example:7401"
 
@@ -324,16 +324,32 @@ def test_every_setting_is_described_and_has_its_unit_in_its_name() -> None:
 CERTIFICATES = '[tls]\ncert = "n1.crt"\nkey = "n1.key"\nca = "ca.crt"\n'
 
 
-def test_require_tls_allows_plaintext_only_on_loopback(file: Path) -> None:
-    required = 'require_tls = true\nlisten_http = "localhost:9401"\n'
-    assert Config.from_sources(extended(file, "", top=required), {}, {}).open_to_others == []
-    open_port = 'listen_http = "0.0.0.0:9401"\nadvertise_http = "db1:9401"\n'
-    file.write_text(open_port + MINIMAL)
-    assert list(map(str, Config.from_sources(file, {}, {}).open_to_others)) == ["0.0.0.0:9401"]
-    expected = "require_tls does not allow listening on 0.0.0.0:9401 without TLS: set tls.cert, tls.key and tls.ca"
-    assert config_error(file, require_tls="true") == expected
-    file.write_text(open_port + MINIMAL + CERTIFICATES)
-    assert Config.from_sources(file, {}, {"require_tls": "true"}).open_to_others == []
+@pytest.mark.parametrize("port", ["client", "replica", "etcd", "etcd_http"])
+def test_a_port_that_other_hosts_can_reach_needs_tls_by_default(file: Path, port: str) -> None:
+    remote = {f"listen_{port}": "0.0.0.0:7000", f"advertise_{port}": "db1:7000", "join": "db2"}
+    assert config_error(file, **remote).startswith("require_tls does not allow listening on 0.0.0.0:7000 without TLS")
+    assert Config.from_sources(file, {}, remote | {"require_tls": "false"}).open_to_others
+    assert not Config.from_sources(extended(file, CERTIFICATES), {}, remote).open_to_others
+
+
+def test_metrics_and_probes_need_no_tls(file: Path) -> None:
+    assert not Config.from_sources(file, {}, {"listen_http": "db1:9401"}).open_to_others
+
+
+@pytest.mark.parametrize(
+    ("flags", "names"),
+    [
+        ({}, ()),
+        ({"listen_replica": "db1:7501"}, ("node.ostraka.internal",)),
+        ({"listen_http": "db1:9401"}, ("node.ostraka.internal",)),
+        ({"listen_replica": "db1:7501", "tls.node_names": "db*"}, ("db*",)),
+        ({"listen_replica": "db1:7501", "require_tls": "false"}, ()),
+    ],
+)
+def test_the_names_of_nodes_are_restricted_once_other_hosts_can_connect(
+    file: Path, flags: dict[str, str], names: tuple[str, ...]
+) -> None:
+    assert Config.from_sources(extended(file, CERTIFICATES), {}, flags | {"join": "db2"}).tls.node_names == names
 
 
 @pytest.mark.parametrize("missing", ["cert", "key", "ca"])

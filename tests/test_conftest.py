@@ -201,6 +201,19 @@ def test_ci_gets_each_value_of_each_parameter_except_the_seed(tmp_path: Path) ->
     assert len(printed) == 2 * 3
 
 
+@pytest.mark.deep
+def test_ci_gets_each_case_of_a_scaled_test_that_differs_from_the_quick_tier_by_more_than_a_seed(
+    tmp_path: Path,
+) -> None:
+    _store_times(tmp_path, STORED_SECONDS)
+    module = DIFFERENT_CASES.replace("mark.deep", "mark.scaled").replace("> <", "_")
+    in_quick_tier = re.findall(r"<(\w+)>", _pytest(module, tmp_path, "--tier=quick", "--capture=no"))
+    in_ci = _printed_by("ci", module, tmp_path)
+
+    assert len(in_quick_tier + in_ci) == len({*in_quick_tier, *in_ci}) == 2 * 3
+    assert in_ci
+
+
 SHARING = """
 import _pytest.timing, functools, pytest, time
 
@@ -299,7 +312,7 @@ def test_fast_with_a_deep_case(case): pass
 FIXED_DURATIONS = """
 import pytest
 
-SECONDS = {"test_slow": 9, "test_slow_in_total": 1, "test_within_the_limit": 0.9}
+SECONDS = {"test_slow": 9, "test_slow_in_total": 1, "test_within_the_limit": 0.19}
 SECONDS |= {"test_slow_but_broad": 9, "test_slow_and_deep": 9}
 
 @pytest.hookimpl(wrapper=True)

@@ -19,18 +19,18 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from ostraka._calls.changes import ChangeWaiter
-from ostraka._client import check
-from ostraka._migration.connection import Etcd, SourceUnavailable
-from ostraka._routing.nodes import SILENT_S
-from ostraka._shared.waiting import Backoff, Retry
+from ostraka._aio.queue import Queue, worker
+from ostraka._cli import load_writer
+from ostraka._cli.etcd_import.connection import Etcd, SourceUnavailable
+from ostraka._core.calls.changes import ChangeWaiter
+from ostraka._core.routing.nodes import SILENT_S
+from ostraka._transport import Method, TransportError
+from ostraka._util.waiting import Backoff, Retry
+from ostraka.backup import _replica_checks as check
 from ostraka.backup.job import Job, Observer
 from ostraka.balancing import Endpoint
-from ostraka.cli.commands import load
 from ostraka.errors import ChangeIncomplete, Retryable, Status, to_wire
 from ostraka.integrations._outages import Breaker
-from ostraka.recipes.queue import Queue, worker
-from ostraka.transport import Method, TransportError
 from ostraka.v1.check_pb2 import CompareRangeResponse
 from ostraka.v1.cluster_pb2 import ChangeResponse, NodesResponse
 from ostraka.v1.exchange_pb2 import Reply
@@ -48,6 +48,7 @@ from ostraka_server.hosting.stragglers import Stragglers
 from ostraka_server.paxos import PaxosConfig
 from ostraka_server.paxos.election_timer import ElectionTimer
 from ostraka_server.peers.links import Links
+from ostraka_server.wire.replica_pb2 import Report
 from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.simulation.stack.simulator.cluster import run
@@ -137,11 +138,11 @@ async def comparison_of_replicas(clock, script):
     return not (await check._check_shard(client, 1, lambda _: None, read_values=True)).is_complete
 
 
-@limit("load.ATTEMPTS", load.ATTEMPTS - 1)
+@limit("load_writer.ATTEMPTS", load_writer.ATTEMPTS - 1)
 async def load_of_records(clock, script):
-    client = Mock(put=script.request(clock, Retryable("no leader")))
-    writer = load._Writer(client, 1, clock, Mock(), (), ())
-    return await script.raises(Retryable, partial(writer._put, load.Record(1, b"key", b"", 1)))
+    request = script.request(clock, Retryable("no leader"))
+    store = load_writer._Store(Mock(), Mock(), Mock(), clock)
+    return await script.raises(Retryable, partial(store._retried, request, Mock(key=b"key", line=1)))
 
 
 @limit("job.limit_s", 3)
@@ -235,14 +236,16 @@ async def early_pings(clock, script):
 @limit("links._failing_since", 3)
 async def readiness_without_links(clock, script):
     is_cut = False
-    connections = Mock(is_reachable=lambda _: not is_cut, hears=lambda _: True, sends_reports=lambda _: False)
+    connections = Mock(is_reachable=lambda _: not is_cut, hears=lambda _: True)
     links = Links("n1", ("n2", "n3"), 1, connections, clock)
-    assert not links.problems()
 
     def problems(fails):
         nonlocal is_cut
         is_cut = fails
+        links.receive("n2", Report(peers=[{"node": "n1", "incarnation": 1}]))
         return links.problems()
+
+    assert not problems(fails=False)
 
     return await script.reaches(clock, problems)
 
@@ -256,6 +259,7 @@ async def slow_leader(clock, script):
 
     replicas = Mock(groups={}, lacks_space=lambda: False)
     replicas.disk.speed.is_slow = False
+    replicas.files.lost = {}
     roster = Mock(directory=Mock(node=lambda _: None, in_state=lambda _: [], leader_zones=()))
     board = Mock(manual_transfers={}, current=list)
     balancer = LeaderBalancer(replicas, Mock(), roster, board, Mock(now=clock.now, sleep=sleep), 1.0, 30.0)

@@ -24,7 +24,7 @@ runpy.run_module("{module}", run_name="__main__")
 
 @pytest.mark.deep
 @pytest.mark.parametrize(("pid", "status"), [(1, 143), (2, -signal.SIGTERM)])
-@pytest.mark.parametrize("module", ["ostraka_server", "ostraka.cli"])
+@pytest.mark.parametrize("module", ["ostraka_server", "ostraka"])
 def test_only_pid_1_gets_an_early_handler(module: str, pid: int, status: int) -> None:
     program = STOPPED_WHILE_IMPORTING.format(module=module, pid=pid)
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == status

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ostraka._shared.row_hash import combine, decode, encode, hash_rows
+from ostraka._protocol.row_hash import combine, decode, encode, hash_rows
 
 ROWS = [(b"a", b"1", 2, 3, 2, 0), (b"b", b"", 4, 4, 1, 2**64 - 1), (b"c\xff", b"\0", 5, 9, 3, 7)]
 

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from ostraka.clock import thread_cpu_seconds
+from ostraka._util.clock import thread_cpu_seconds
 from ostraka_server import runner
 from ostraka_server.disk.store.statements import PACED_ROWS_MAX, ROWS_MAX, parts
 from ostraka_server.runner import ADVANCE_CPU_S, PAUSE_S_MAX, Pace, ThreadRunner, with_pauses

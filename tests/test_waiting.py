@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from ostraka._shared.waiting import Backoff, Retry, until, within
-from ostraka.clock import interruptible, time_limit
+from ostraka._util.clock import interruptible, time_limit
+from ostraka._util.waiting import Backoff, Retry, until, within
 from ostraka.v1.exchange_pb2 import Reply
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 

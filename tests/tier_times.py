@@ -18,7 +18,7 @@ RECENT_SECONDS_MAX = 1.0
 OLDER_SECONDS_MAX = 0.2
 """The time that all cases of a test function may take together in the quick tier."""
 
-RECENT_SINCE = "a46f2a8b"
+RECENT_SINCE = "e5fc819b"
 """The commit of the release before the last two. A test is recent if its name did not exist there."""
 
 TOLERANCE = 2

@@ -64,11 +64,13 @@ def tier_of(item: pytest.Item) -> Tier:
 def select(items: Sequence[pytest.Item]) -> set[pytest.Item]:
     """Return the tests of the selected tier. The quick tier also has a sample of the cases of each scaled test."""
     chosen = {item for item in items if selected in (None, tier_of(item))}
-    if selected is not Tier.QUICK:
-        return chosen
+    return chosen | quick_sample(items) if selected is Tier.QUICK else chosen
 
+
+def quick_sample(items: Sequence[pytest.Item]) -> set[pytest.Item]:
+    """Return the cases of the scaled tests that the quick tier runs. They are evenly spaced."""
     scaled_cases = by_function(item for item in items if _is_sampled(item))
-    return chosen.union(*map(sampled, scaled_cases.values()))
+    return {case for cases in scaled_cases.values() for case in cases[::SHRINK_FACTOR]}
 
 
 def _is_sampled(item: pytest.Item) -> bool:

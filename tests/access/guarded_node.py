@@ -5,9 +5,21 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from ostraka._shared import tokens
-from ostraka.clock import Clock
-from ostraka.v1.access_pb2 import ACCESS_ON, LOCK, READ, WRITE, AccessGrant, AccessMode, Role, Token, User, UserLimits
+from ostraka._protocol import tokens
+from ostraka._util.clock import Clock
+from ostraka.v1.access_pb2 import (
+    ACCESS_ON,
+    LOCK,
+    MONITOR,
+    READ,
+    WRITE,
+    AccessGrant,
+    AccessMode,
+    Role,
+    Token,
+    User,
+    UserLimits,
+)
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.guard import Caller, ClientCaller, Credentials, Guard
@@ -38,6 +50,7 @@ class _Source:
         self.doubt: Reply | None = None
         self.listeners: list[Any] = []
         self.feature_level = HIGHEST
+        self.cluster = 1
 
     async def in_thread(self, work: object, thread: str) -> bytes:
         """Stand in for the hashing of a password, which no user here has."""
@@ -64,7 +77,12 @@ class GuardedNode(SteppedNode):
     def set_user(self, name: str, *, may: tuple[Any, ...] = (READ, WRITE, LOCK), ttl_s: int = 0, **limits: int) -> None:
         """Create or replace a user, who has a token and the certificate `NAME.example`."""
         prefix = f"{name}/".encode()
-        grants = [AccessGrant(permission=each, start=prefix, end=after_prefix(prefix)) for each in may]
+        grants = [
+            AccessGrant(permission=each)
+            if each == MONITOR
+            else AccessGrant(permission=each, start=prefix, end=after_prefix(prefix))
+            for each in may
+        ]
         token = Token(hash=tokens.hash_of(token_of(name)), expires_unix_ms=ttl_s and self.unix_ms() + ttl_s * 1000)
         self._roles[name] = Role(name=name, grants=grants)
         self._users[name] = User(

@@ -44,13 +44,13 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "Call": {NESTS: "command", DELIVERY: "id timeout_ms forwarded elsewhere"},
     "Command": {
         NESTS: "get gets range put puts update ttl delete txn txns changes leased_put fenced batch register close "
-        "cross_shard_txns increment "
+        "cross_shard_txns increment snapshot "
         "grant create_lease renew revoke leases lease_keys acquire release proclaim locks wait "
         "reserve renew_reservation release_reservation",
         ADMIN: "age_leases compact pin token_floor hold describe_shard export_leases "
         "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset",
-        NODES: "stage commit resolve outcome forget",
-        DELIVERY: "client sequence attempt answered_below",
+        NODES: "stage commit resolve outcome forget cut",
+        DELIVERY: "client sequence attempt answered_below seen_time",
         REPLACED: "actor",
     },
     "Actor": {REPLACED: "user admin enforced"},
@@ -60,15 +60,18 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "CloseRequest": {ROUTE: "shard", DELIVERY: "client"},
     # Keys
     "GetRequest": {READ: "key", VIEW: _FRESHNESS},
-    "GetsRequest": {READ: "keys", VIEW: "unconfirmed", DELIVERY: "any_shards takes_columns"},
+    "GetsRequest": {READ: "keys", VIEW: "unconfirmed revision", DELIVERY: "any_shards takes_columns"},
     "RangeRequest": {
         READ: "key range_end",
         EXEMPT: "count_only without_count",
         VIEW: f"{_FRESHNESS} position limit keys_only sort_order sort_target "
-        "min_mod_revision max_mod_revision min_create_revision max_create_revision",
+        "min_mod_revision max_mod_revision min_create_revision max_create_revision key_filter",
     },
+    "KeyFilter": {VIEW: "suffix offset below"},
     "Position": {VIEW: "parts end cluster"},
-    "Position.Part": {VIEW: "start revision"},
+    "Position.Part": {VIEW: "start revision same_shard"},
+    "SnapshotRequest": {ROUTE: "ranges", VIEW: "at_unix_ms"},  # The result names only keys that the user may read.
+    "SnapshotRequest.Range": {ROUTE: "start end"},
     "TtlRequest": {READ: "key"},
     "PutRequest": {WRITE: "key", READ: "prev_kv", DATA: "value"},
     "PutsRequest": {WRITE: "keys", DATA: "values"},
@@ -90,19 +93,24 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     },
     "ChangesRequest": {
         READ: "key range_end",
-        VIEW: "after from_key until prev_kv no_puts no_deletes continuing write_order",
+        VIEW: "after from_key until prev_kv no_puts no_deletes continuing write_order times",
     },
     "WatchRequest": {
         READ: "key range_end",
         VIEW: "after after_revision until until_revision initial prev_kv no_puts no_deletes",
     },
     # Queues. A receipt names its queue.
-    "PutJobRequest": {WRITE: "queue", DATA: "value delay_ms at_unix_ms deduplication_key"},
-    "TakeJobsRequest": {READ_WRITE: "queue", DATA: "ttl_ms retry holder", DELIVERY: "id wait_ms count skip_suspects"},
+    "PutFencedJobRequest": {NESTS: "put fences", DELIVERY: "seen_time"},
+    "PutJobRequest": {WRITE: "queue", DATA: "value delay_ms at_unix_ms deduplication_key", DELIVERY: "seen_time"},
+    "TakeJobsRequest": {
+        READ_WRITE: "queue",
+        DATA: "ttl_ms retry holder",
+        DELIVERY: "id wait_ms count skip_suspects seen_time",
+    },
     "RetryPolicy": {DATA: "backoff_min_ms backoff_max_ms max_deliveries"},
     "RenewJobRequest": {READ_WRITE: "receipt"},
-    "AcknowledgeJobRequest": {READ_WRITE: "receipt", NESTS: "operations next"},
-    "ReleaseJobRequest": {READ_WRITE: "receipt", NESTS: "take", DATA: "outcome delay_ms error"},
+    "AcknowledgeJobRequest": {READ_WRITE: "receipt", NESTS: "operations next", DELIVERY: "seen_time"},
+    "ReleaseJobRequest": {READ_WRITE: "receipt", NESTS: "take", DATA: "outcome delay_ms error", DELIVERY: "seen_time"},
     # Reservations
     "ReserveRequest": {NESTS: "keys", DELIVERY: "reservation client no_wait"},
     "ReservationRequest": {ROUTE: "keys", DELIVERY: "reservation"},
@@ -122,6 +130,8 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "LocksRequest": {LOCK: "name prefix", VIEW: "after limit after_revision", ROUTE: "start end"},
     "FencedRequest": {NESTS: "fences put delete txn leased_put"},
     "Fence": {LOCK: "name", DATA: "token"},
+    # The cluster
+    "MembersRequest": {VIEW: "with_origin"},
     # Access control
     "ExplainRequest": {ADMIN: "user", SELF: "command method"},
 }

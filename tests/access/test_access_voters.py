@@ -7,12 +7,10 @@ from typing import Any
 
 import pytest
 
-from ostraka.errors import ChangeNotEnforced
 from ostraka.v1.access_pb2 import READ, WRITE, AccessGrant
 from ostraka_server.config import Access, Placement
 from ostraka_server.epochs import encode_seal
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
-from ostraka_server.levels import Level
 from ostraka_server.values import Entry
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.access_setup import ROOT, as_user, new_user, silence_the_system_group, turn_on
@@ -66,10 +64,6 @@ def test_half_of_the_nodes_serve_restart_and_revoke_if_they_are_a_majority_of_th
                 host.kill(power_loss=True)
                 host.start()
         assert len((await admin.access.remove_user("shop")).unconfirmed_nodes) == 2
-        for host in survivors:  # The two other nodes might then run release 0.3, which counts all nodes.
-            host.up.replicas.groups[SYSTEM_GROUP].machine._level = Level.ACCESS
-        with pytest.raises(ChangeNotEnforced):
-            await admin.access.remove_user("shop")
 
     run_with(4, scenario)
 

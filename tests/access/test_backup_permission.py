@@ -1,17 +1,14 @@
-"""The permission `backup` suffices for every kind of backup, and needs feature level 12."""
+"""The permission `backup` suffices for every kind of backup."""
 
 import pytest
 
 from ostraka.backup.reader import BackupReader
-from ostraka.errors import NotUpgraded, PermissionDenied
+from ostraka.errors import PermissionDenied
 from ostraka.v1.access_pb2 import BACKUP, AccessGrant
 from ostraka_server.cluster.backups import last_backup_s
 from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.levels import Level
-from ostraka_server.peers.admission.member_levels import SupportedLevel
 from tests.simulation.stack.helpers.access_setup import change, new_user, token_of, turn_on
 from tests.simulation.stack.helpers.backups import create, create_stale, update, values_of_cuts
-from tests.simulation.stack.helpers.upgrades import from_older_releases, replace
 from tests.simulation.stack.simulator.cluster import run
 
 pytestmark = pytest.mark.simulation
@@ -42,22 +39,3 @@ def test_it_suffices_for_confirmed_incremental_and_stale_backups(tmp_path, caplo
     assert values_of_cuts(path) == [{b"a": b"1"}, {b"a": b"1", b"z": b"2"}]
     with BackupReader(path) as backup:
         assert all(cut.confirmation.is_confirmed for cut in backup.cuts())
-
-
-def test_it_cannot_be_granted_until_the_upgrade_from_0_4_is_finished():
-    async def scenario(cluster):
-        for host in cluster.nodes:
-            await replace(cluster, host)
-        (host,) = cluster.nodes
-        levels, client = host.up.node.handshake.levels, cluster.client()
-        current = levels.known[host.name]
-        levels.known[host.name] = SupportedLevel(Level.RELEASE_0_4, current.since)
-        assert await client.finish_upgrade() == Level.RELEASE_0_4
-
-        levels.known[host.name] = current
-        with pytest.raises(NotUpgraded, match="the permission backup"):
-            await client.access.grant("backups", "backup")
-        await client.finish_upgrade()
-        await client.access.grant("backups", "backup")
-
-    from_older_releases(scenario, size=1)

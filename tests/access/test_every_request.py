@@ -285,7 +285,8 @@ def test_a_real_grpc_server_denies_every_rpc_to_strangers_and_to_users_without_r
 def test_no_client_can_send_a_step_of_two_phase_commit(mode: str) -> None:
     fields = {"attempt": {"group": 1, "round": 1, "replica": 1, "number": 1, "anchor": b"a"}}
     steps = [name.rpartition(".")[2] for name, effect in FIELDS.items() if effect is NODES]
-    commands = [Command(**{step: {"attempts": [*fields.values()]} if step == "forget" else fields}) for step in steps]
+    others = {"forget": {"attempts": [*fields.values()]}, "cut": {"start": b"a", "end": b"b"}}
+    commands = [Command(**{step: others.get(step, fields)}) for step in steps]
     batches = [Command(batch={"commands": [command]}) for command in commands]
     callers = ROOT, ROOT._replace(certificate=("n1",)), Credentials(certificate=("n1",)), Credentials()
 

@@ -102,7 +102,7 @@ def test_any_damage_to_the_saved_version_is_noticed(tmp_path: Path) -> None:
 
 
 def test_only_loopback_ports_may_go_without_tls() -> None:
-    config = Config(cluster="c", node="n", data_dir=Path("data"), join=(Address("127.0.0.1", 1),))
+    config = Config(cluster="c", node="n", data_dir=Path("data"), join=(Address("127.0.0.1", 1),), require_tls=False)
     assert not exposure_of(config)
     for port in ("listen_client", "listen_replica", "listen_etcd", "listen_etcd_http"):
         assert "TLS" in exposure_of(replace(config, **{port: Address("db1", 7000)}))

@@ -10,7 +10,7 @@ import pytest
 from ostraka.v1.access_pb2 import ACCESS_AUDIT, ACCESS_OFF, ACCESS_ON, ADMIN, MONITOR, WRITE
 from ostraka.v1.common_pb2 import INVALID, NOT_READY, PERMISSION_DENIED, UNAUTHENTICATED
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.access.credentials import REREAD_S, Credentials
+from ostraka_server.access.credentials import Credentials
 from ostraka_server.access.guard import NODE
 from ostraka_server.access.policy import Policy
 from ostraka_server.calls import errors
@@ -222,11 +222,11 @@ async def test_the_admin_token_file_may_appear_change_and_disappear(clock: Virtu
     node = GuardedNode(clock, path)
     assert not node.caller("root").is_admin
     path.write_text(token_of("root"))
-    await clock.sleep(REREAD_S)
+    node.guard.admin_token.reload()
     caller = node.caller("root")
     assert node.reason(caller, put(b"k")) == 0
     path.write_text("")
-    await clock.sleep(REREAD_S)
+    node.guard.admin_token.reload()
     assert node.reason(caller, put(b"k")) == UNAUTHENTICATED
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka._leases.protocol import SEARCHED_MAX
+from ostraka._protocol.leases import SEARCHED_MAX
 from ostraka.v1 import lease_pb2 as pb
 from tests.simulation.stack.helpers.lease_owners import call, keys_of, users
 from tests.simulation.stack.simulator.cluster import run

@@ -9,13 +9,12 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._shared import tokens
+from ostraka._protocol import tokens
 from ostraka.v1.access_pb2 import ACCESS_ON, Password
 from ostraka_server.access import passwords
 from ostraka_server.access.passwords import PASSWORD_BYTES_MAX, WAITING_MAX, Passwords
 from ostraka_server.calls.conditions import is_overloaded
 from ostraka_server.calls.errors import RequestFailed
-from ostraka_server.levels import HIGHEST
 from tests.api.etcd.http.json_node import JsonNode
 from tests.rigs.clocks import VirtualClock, virtual_time
 
@@ -58,21 +57,23 @@ def test_a_stored_password_keeps_its_token() -> None:
 @virtual_time
 async def test_every_node_derives_the_same_token_until_the_password_is_set_again(clock: VirtualClock) -> None:
     one, other = Node(clock).passwords, Node(clock).passwords
-    stored = await one.hash("secret", HIGHEST)
+    stored = await one.hash("secret")
     token = await one.log_in("secret", stored)
     assert token is not None and token == await other.log_in("secret", stored)
     for wrong in ("Secret", "", token, stored.hash.hex(), "x" * (PASSWORD_BYTES_MAX + 1)):
         assert await one.log_in(wrong, stored) is None
-    assert await one.log_in("secret", await one.hash("secret", HIGHEST)) not in (None, token)
+    assert await one.log_in("secret", await one.hash("secret")) not in (None, token)
     with pytest.raises(RequestFailed):
-        await one.hash("x" * (PASSWORD_BYTES_MAX + 1), HIGHEST)
+        await one.hash("x" * (PASSWORD_BYTES_MAX + 1))
 
 
 @virtual_time
-async def test_only_a_hash_of_level_12_has_the_higher_cost_but_every_failed_login_does(clock):
+async def test_only_a_new_hash_has_the_higher_cost_but_every_failed_login_does(clock):
     node = Node(clock)
-    older, newer = await node.passwords.hash("secret", 11), await node.passwords.hash("secret", 12)
-    assert older == Password(salt=older.salt, hash=older.hash)
+    newer = await node.passwords.hash("secret")
+    older = Password(salt=b"s" * 16)  # As releases before 0.5 have stored it.
+    with patch.object(passwords, "scrypt", node._cheap_scrypt):
+        older.hash = tokens.hash_of(passwords._token(passwords._key_of("secret", older)))
     assert (newer.n, newer.r, newer.p) == (1 << 14, 8, 5)
 
     successes = [(older, "secret", 1), (newer, "secret", 5)]
@@ -86,7 +87,7 @@ async def test_only_a_hash_of_level_12_has_the_higher_cost_but_every_failed_logi
 @pytest.mark.deep
 @virtual_time
 async def test_many_logins_of_one_user_cost_one_hash(clock: VirtualClock) -> None:
-    node, stored = Node(clock), await Node(clock).passwords.hash("secret", HIGHEST)
+    node, stored = Node(clock), await Node(clock).passwords.hash("secret")
     assert all(await asyncio.gather(*(node.start("secret", stored) for _ in range(WAITING_MAX))))
     assert node.hashes == 1
     node.passwords.retain(lambda token_hash: token_hash == stored.hash)
@@ -99,7 +100,7 @@ async def test_many_logins_of_one_user_cost_one_hash(clock: VirtualClock) -> Non
 @virtual_time
 async def test_a_wrong_password_takes_a_hash_even_if_it_is_cancelled_or_has_no_user(clock: VirtualClock) -> None:
     node = Node(clock)
-    stored = await node.passwords.hash("secret", HIGHEST)
+    stored = await node.passwords.hash("secret")
     await node.start("secret", stored)
     started_at, guess = clock.now(), node.start("guess", stored)
     await clock.sleep(HASH_S / 10)
@@ -110,7 +111,7 @@ async def test_a_wrong_password_takes_a_hash_even_if_it_is_cancelled_or_has_no_u
 
 @virtual_time
 async def test_a_flood_of_logins_is_bounded_and_delays_another_user_by_one_hash(clock: VirtualClock) -> None:
-    node, stored = Node(clock), await Node(clock).passwords.hash("secret", HIGHEST)
+    node, stored = Node(clock), await Node(clock).passwords.hash("secret")
     flood = [node.start("guess", None) for _ in range(WAITING_MAX + 2)]
     with pytest.raises(RequestFailed) as rejected:
         await flood.pop()

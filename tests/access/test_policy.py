@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from ostraka import PermissionDenied, Unauthenticated
-from ostraka._shared import tokens
+from ostraka._protocol import tokens
+from ostraka.backup._restore_steps import Steps
 from ostraka.backup.create import create_backup
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import restore
-from ostraka.backup.restore_steps import Steps
-from ostraka.errors import ChangeNotEnforced, ChangeRejected, InvalidRequest, NotUpgraded, RestoreRejected, TooLarge
+from ostraka.errors import ChangeNotEnforced, ChangeRejected, InvalidRequest, RestoreRejected, TooLarge
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ADMIN, READ, WRITE, ChangePolicyRequest, PolicyChange
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.access.freshness import Stamp
@@ -184,7 +184,7 @@ def test_access_control_is_turned_on_only_by_an_admin_and_only_if_no_node_is_exp
                 with pytest.raises(ChangeRejected, match="lock you out"):
                     await cluster.client_through(host, token=token).access.change(TURN_ON)
         for problem in ("the port has no TLS", ""):
-            exposed.node.access.exposure = lambda problem=problem: problem
+            exposed.node.access.exposure = problem
             exposed._process.call(exposed.node.peers.say_hello)
             await cluster.sleep(0.5)
             if problem:
@@ -195,20 +195,6 @@ def test_access_control_is_turned_on_only_by_an_admin_and_only_if_no_node_is_exp
             await root.remove_role("admins")
 
     run(scenario)
-
-
-@pytest.mark.deep
-def test_a_cluster_below_level_10_has_no_policy() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        host = system_follower(cluster)
-        host.kill()
-        host.older_release = False
-        await start(cluster, [host])
-        with pytest.raises(NotUpgraded):
-            await cluster.client_through(host).access.set_mode("audit")
-        await cluster.client_through(host).put("a", "1")
-
-    run(scenario, older_releases=True)
 
 
 @pytest.mark.deep

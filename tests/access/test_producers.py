@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from ostraka.errors import PermissionDenied
+from ostraka.errors import Fenced, PermissionDenied
 from ostraka.txn import Enqueue, Put
 from tests.simulation.stack.simulator.cluster import run
 
@@ -60,8 +60,6 @@ def test_no_permitted_put_is_recorded_as_a_denial(mode):
 def test_other_requests_of_a_producer_are_recorded(mode):
     async def scenario(cluster):
         _, web = await admin_and_producer(cluster, mode)
-        lock = web.lock("own/lock")
-        await lock.acquire()
         calls = [
             lambda: web.queue("other").put(""),
             lambda: web.queue("shop/jobs").jobs(),
@@ -72,8 +70,6 @@ def test_other_requests_of_a_producer_are_recorded(mode):
             lambda: web.increment("shop/counter"),
             lambda: web.get_many([KEYS + "dedup/a", "secret"]),
             lambda: web.txn(then=[Put("own/order", ""), Enqueue("shop/jobs", "")]),
-            lambda: web.queue("shop/jobs").put("", fence=lock),
-            lambda: web.queue("shop/jobs").put_many(["", ""], fence=lock),
         ]
         if mode == "on":
             calls.append(lambda: web.put(KEYS + "jobs/1", ""))
@@ -85,5 +81,22 @@ def test_other_requests_of_a_producer_are_recorded(mode):
                 await call()
                 assert mode == "audit"
             assert denials(cluster) > before, number
+
+    run(scenario, size=1)
+
+
+def test_a_producer_adds_jobs_only_while_it_holds_their_fence(mode):
+    async def scenario(cluster):
+        admin, web = await admin_and_producer(cluster, mode)
+        queue, before = web.queue("shop/jobs"), denials(cluster)
+        async with web.lock("own/lock") as lock:
+            fence = lock.fence
+            await queue.put("")
+            await queue.put_many(["", ""])
+
+        with pytest.raises(Fenced):
+            await queue.put("", fence=fence)
+        assert await admin.queue("shop/jobs").size() == 3
+        assert denials(cluster) == before
 
     run(scenario, size=1)

@@ -8,8 +8,8 @@ from collections import Counter
 import pytest
 
 from ostraka import DeadlineExceeded, NoSuchLease, OutcomeUnknown, Overloaded, PermissionDenied, Unauthenticated
-from ostraka._shared import tokens
-from ostraka.backup.hold import held_cut
+from ostraka._protocol import tokens
+from ostraka.backup._hold import held_cut
 from tests.simulation.stack.helpers.lease_owners import secure
 from tests.simulation.stack.simulator.cluster import Cluster, run
 

@@ -85,6 +85,7 @@ REQUESTS: dict[str, Any] = {
     "ostraka.v1.Lock/List": {"name": b"e/"},
     "ostraka.v1.Lock/Observe": {"name": b"e/lock"},
     "ostraka.v1.Lock/Write": lambda done: {"fences": [fence(done)], "leased_put": {"put": PUT, "lease": 2}},
+    "ostraka.v1.Queue/PutFenced": lambda done: {"fences": [fence(done)], "put": {"queue": b"e/jobs", "value": VALUE}},
     "ostraka.v1.Lock/Release": {"name": b"e/lock", "owner": 2},
     "ostraka.v1.Lock/RaiseTokenFloor": {"name": b"e/lock", "floor": 1},
     "ostraka.v1.Queue/Put": {"queue": b"e/jobs", "value": VALUE},

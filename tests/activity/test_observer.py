@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from ostraka.recipes.keys import recipe_prefix
+from ostraka._protocol.recipe_names import recipe_prefix
 from ostraka.v1.access_pb2 import WRITE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.top_pb2 import TopRequest, TopResponse

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import grpc
 
-from ostraka.clock import BootClock, Clock
+from ostraka._util.clock import BootClock, Clock
 from ostraka_server.api.grpc import server as engines
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
 from ostraka_server.api.grpc.orca import Load

@@ -11,7 +11,7 @@ from types import FrameType, SimpleNamespace
 
 import pytest
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.config import Limits

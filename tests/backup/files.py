@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
-from ostraka._shared.row_hash import RowFields
+from ostraka._protocol.row_hash import RowFields
+from ostraka._protocol.values import Event
+from ostraka.backup._writer import BackupWriter, CutWriter
 from ostraka.backup.model import Cut, Lease, Shard
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import verify
-from ostraka.backup.writer import BackupWriter, CutWriter
-from ostraka.values import Event
 
 FIRST_MS = 1_772_368_200_250  # 2026-03-01T12:30:00.250Z
 MINUTE_MS = 60_000

@@ -15,8 +15,12 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka.backup import database, lease_versions, pages, source
-from ostraka.backup.cuts import NewBackupNeeded, copy_leases
+from ostraka._protocol.position import Position
+from ostraka.backup import _database as database
+from ostraka.backup import _lease_versions as lease_versions
+from ostraka.backup import _pages as pages
+from ostraka.backup import _source as source
+from ostraka.backup._cuts import NewBackupNeeded, copy_leases
 from ostraka.backup.errors import BackupBusy, BackupDamaged, NoSuchCut
 from ostraka.backup.job import BackupRejected, EstimatedExpiries, Observer, Result
 from ostraka.backup.model import Cut
@@ -24,8 +28,7 @@ from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import restore
 from ostraka.backup.update import follow_backup, update_backup
 from ostraka.backup.verification import verify
-from ostraka.errors import Compacted, NotUpgraded, OstrakaError, Retryable
-from ostraka.position import Position
+from ostraka.errors import Compacted, OstrakaError, Retryable
 from ostraka.txn import Increment, Put
 from ostraka.v1.common_pb2 import Position as WirePosition
 from ostraka_server.cluster.backups import last_backup_s
@@ -35,7 +38,6 @@ from ostraka_server.shard.checkpoint.holds import Holds
 from tests.backup.files import shop, sql
 from tests.simulation.clock import BEGIN_MS
 from tests.simulation.stack.helpers.backups import create, create_stale, directly, update, values_of_cuts
-from tests.simulation.stack.helpers.upgrades import from_older_releases
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 from tests.tiers import quick_and_deep
@@ -556,19 +558,6 @@ def test_a_backup_whose_description_is_damaged_is_not_replaced(path: Path) -> No
         await create(client, path, overwrite=True)
 
     run(scenario, size=1)
-
-
-@pytest.mark.deep
-def test_a_cluster_below_level_10_is_referred_to_dump_and_upgrade(path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        with pytest.raises(NotUpgraded, match=r"`ostraka dump`.*`ostraka upgrade`"):
-            await create(cluster.client(), path)
-        assert not directory_of(path)
-        await cluster.client().put("key", "value")
-        await create_stale(cluster.client(), [cluster.must_lead.address], path)
-        assert values_of_cuts(path) == [{b"key": b"value"}]
-
-    from_older_releases(scenario)
 
 
 @pytest.mark.deep

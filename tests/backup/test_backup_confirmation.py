@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.backup.confirmation import BackupContradicted
+from ostraka.backup._confirmation import BackupContradicted
 from ostraka.backup.errors import BackupDamaged
 from ostraka.backup.model import Confirmation
 from ostraka.backup.reader import BackupReader

@@ -7,11 +7,13 @@ from random import Random
 
 import pytest
 
-from ostraka._calls.caller import ClusterCaller
-from ostraka.backup import export, pages, spool
+from ostraka._core.calls.caller import ClusterCaller
+from ostraka.backup import _export as export
+from ostraka.backup import _pages as pages
+from ostraka.backup import _spool as spool
+from ostraka.backup._source import READ_REPLICA_STORAGE
 from ostraka.backup.job import Observer
 from ostraka.backup.reader import BackupReader
-from ostraka.backup.source import READ_REPLICA_STORAGE
 from ostraka.backup.verification import verify
 from ostraka.errors import Retryable
 from ostraka_server.disk.store import Store
@@ -22,10 +24,10 @@ pytestmark = pytest.mark.simulation
 
 KEYS = [b"key %02d" % number for number in range(40)]
 SIZES = {
-    "ostraka.backup.export.KEYS_MIN": 0,
-    "ostraka.backup.export.BUCKET_IDS": 8,
-    "ostraka.backup.spool.FILES_MAX": 2,
-    "ostraka.backup.spool.BUFFER_BYTES_MAX": 3000,
+    "ostraka.backup._export.KEYS_MIN": 0,
+    "ostraka.backup._export.BUCKET_IDS": 8,
+    "ostraka.backup._spool.FILES_MAX": 2,
+    "ostraka.backup._spool.BUFFER_BYTES_MAX": 3000,
     "ostraka_server.consistency.hashing.KEYS_MAX": 10,
     "ostraka_server.cluster.storage_reads.STEPS_MAX": 2,
     "ostraka_server.cluster.storage_reads.LOCATED_KEYS": 4,

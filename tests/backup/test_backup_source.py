@@ -8,12 +8,12 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 
 import pytest
 
+from ostraka._protocol.position import Position
 from ostraka.aio import Client
-from ostraka.backup import source
-from ostraka.backup.hold import RENEW_INTERVAL_S, held_cut
-from ostraka.backup.source import SourceShard
+from ostraka.backup import _source as source
+from ostraka.backup._hold import RENEW_INTERVAL_S, held_cut
+from ostraka.backup._source import SourceShard
 from ostraka.errors import Compacted, InvalidRequest, NoSuchShard, TooLarge
-from ostraka.position import Position
 from ostraka.v1.backup_pb2 import ReadReplicaRequest
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import PutRequest

@@ -8,9 +8,10 @@ from random import Random
 
 import pytest
 
-from ostraka._shared import row_hash
-from ostraka.backup import reader, writer
-from ostraka.backup.database import connect
+from ostraka._protocol import row_hash
+from ostraka.backup import _writer as writer
+from ostraka.backup import reader
+from ostraka.backup._database import connect
 from ostraka.backup.errors import BackupDamaged, NoSuchCut
 from ostraka.backup.model import Lease
 from ostraka.backup.reader import BackupReader

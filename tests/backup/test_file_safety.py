@@ -17,11 +17,12 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.backup import database, reader
+from ostraka.backup import _database as database
+from ostraka.backup import reader
+from ostraka.backup._writer import BackupWriter, CutWriter
 from ostraka.backup.errors import BackupBusy, BackupChanged, BackupFileError, NewerFormat, NotABackup
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import verify
-from ostraka.backup.writer import BackupWriter, CutWriter
 from tests.backup.files import FIRST_MS, SHARDS, append, contents, create, put, row, shop, sql, verified_cuts
 
 CUT = {"time_ms": FIRST_MS, "shards": SHARDS}
@@ -119,7 +120,7 @@ def killed(tmp_path_factory):
     result = in_process(
         path,
         """
-from ostraka.backup import lease_versions
+from ostraka.backup import _lease_versions as lease_versions
 replacement = BackupWriter(path)
 replacement.add_rows([row(b"a")])
 lease_versions.record = lambda *arguments: os.kill(os.getpid(), 9)
@@ -233,7 +234,11 @@ def _foreign(path):
         (_foreign, NotABackup, "is a SQLite database, but not a backup"),
         (lambda path: path.write_text('{"key":"k","value":"v"}\n' * 9), NotABackup, "use `ostraka load`"),
         (lambda path: path.write_text("x"), NotABackup, "is not a backup"),
-        (lambda path: path.write_bytes(gzip.compress(shop(path).read_bytes())), NotABackup, "`gzip -d`"),
+        (
+            lambda path: path.write_bytes(gzip.compress(shop(path).read_bytes())),
+            NotABackup,
+            "unpack it if it is compressed",
+        ),
         (lambda path: sql(shop(path), "pragma user_version = 2"), NewerFormat, "format 2.*use a newer release"),
     ],
 )

@@ -12,16 +12,17 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._shared.etcd_prefix import PREFIX_KEY
-from ostraka._shared.row_hash import RowFields
-from ostraka.backup import restore_import, source
+from ostraka._protocol.etcd_prefix import PREFIX_KEY
+from ostraka._protocol.row_hash import RowFields
+from ostraka.backup import _restore_import as restore_import
+from ostraka.backup import _source as source
+from ostraka.backup._restore_steps import Steps
+from ostraka.backup._writer import BackupWriter
 from ostraka.backup.create import create_backup
 from ostraka.backup.errors import BackupDamaged
 from ostraka.backup.model import Lease
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import Restored
-from ostraka.backup.restore_steps import Steps
-from ostraka.backup.writer import BackupWriter
 from ostraka.errors import (
     Compacted,
     ConnectionLost,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka.backup import restore_boundaries
+from ostraka.backup import _restore_boundaries as restore_boundaries
 from ostraka_server.gateway import routing
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from ostraka.backup._restore_start import start_after
 from ostraka.backup.model import Cut, Shard
-from ostraka.backup.restore_start import start_after
 from ostraka_server.machine.lease.locks import token_base_at
 
 NOW_MS = 1_800_000_000_000

@@ -65,6 +65,7 @@ OUTCOME_UNKNOWN = {
     errors.leader_replaced,
     errors.outcome_unknown,
     errors.disk_hangs,
+    errors.files_lost_in_flight,
     errors.split_interrupted,
     errors.responses_unread,
     errors.stream_expired,

@@ -210,6 +210,6 @@ def test_the_estimate_of_a_leased_row_keeps_responses_below_4_mib(key_bytes: int
 def test_a_change_counts_for_at_least_its_encoded_size(key_bytes: int, value_bytes: int) -> None:
     row = Row(bytes(key_bytes), bytes(value_bytes), *[2**63 - 1] * 3, 2**64 - 1)
     change, query = (row.mod_revision, row.key, row, (*row, row.mod_revision)), ChangeQuery(b"", None, 1, 2, prev=True)
-    (event,) = (reply := REPLIES.to_changes(query, ChangePage([change], 2), 2, 4)).changes.events
+    (event,) = (reply := REPLIES.to_changes(query, ChangePage([change], 2), empty(), 4)).changes.events
     assert event.kv.lease == event.prev_kv.lease == row.lease
     assert reply.ByteSize() <= change_bytes(change, prev=True)

@@ -8,8 +8,8 @@ import random
 import pytest
 
 from ostraka.checking import Operation, check_linearizable
-from ostraka.checking.evidence import narrow, settle
-from ostraka.checking.register import UNREAD, Effect
+from ostraka.checking._evidence import narrow, settle
+from ostraka.checking._register import UNREAD, Effect
 from tests.checking.histories import delete, failed_put, get, put, simulated
 
 UNKNOWN = put(0, None, b"a")

@@ -6,8 +6,8 @@ from itertools import count
 
 import pytest
 
+from ostraka._util.clock import next_turn
 from ostraka.checking import History, Kind, Operation, Outcome, check_linearizable
-from ostraka.clock import next_turn
 
 
 def ticking() -> Callable[[], float]:

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import random
 
-from ostraka.checking.timeline import Timeline
+from ostraka.checking._timeline import Timeline
 
 
 def test_window_holds_the_calls_before_the_first_return() -> None:

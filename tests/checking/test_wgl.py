@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from ostraka.checking.wgl import search
+from ostraka.checking._wgl import search
 
 
 class Add(NamedTuple):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -28,3 +28,13 @@ def shell(capfdbinary: pytest.CaptureFixture[bytes]) -> Iterator[InMemory]:
     """`shell("get k")` runs the command with the real SDK against a node in memory."""
     with in_memory(capfdbinary) as started:
         yield started
+
+
+@pytest.fixture
+def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Read the input of `load` on the event loop, because virtual time does not wait for a thread."""
+
+    async def inline(work: Callable[[], object]) -> object:
+        return work()
+
+    monkeypatch.setattr("ostraka._cli.commands.load.in_daemon_thread", inline)

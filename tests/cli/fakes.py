@@ -10,17 +10,18 @@ from unittest.mock import Mock
 
 import pytest
 
+from ostraka._cli.app import run
+from ostraka._cli.session import Session
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import DeleteResult, KeyValue, PutResult
+from ostraka._util.byte_strings import as_bytes
+from ostraka._util.clock import BootClock
 from ostraka.aio import Client, Scan
-from ostraka.cli.app import run
-from ostraka.cli.session import Session
-from ostraka.clock import BootClock
-from ostraka.errors import ConnectionLost, NotUpgraded, OstrakaError
-from ostraka.position import Position
-from ostraka.txn import Compare, Operation, Txn, TxnResult
+from ostraka.errors import ConnectionLost, OstrakaError, PermissionDenied
+from ostraka.txn import Compare, Operation, Put, Txn, TxnResult
 from ostraka.v1 import cluster_pb2, lock_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse, TxnRequest
-from ostraka.values import DeleteResult, KeyValue, PutResult
 from ostraka_server.machine import Machine
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
@@ -36,7 +37,7 @@ def given(options: dict[str, object]) -> dict[str, object]:
 
 
 class CoreWithoutHolds:
-    """Rejects the compaction holds that `dump` requests, as a cluster below feature level 10 does."""
+    """Rejects the compaction holds that `dump` requests, as a cluster does for a user who may only read."""
 
     clock = BootClock()
     ids = Random(0)
@@ -44,7 +45,7 @@ class CoreWithoutHolds:
     caller = Mock(call=Mock(side_effect=ConnectionLost("a fake has no round trip to measure")))
 
     async def query(self, *_: object) -> None:
-        raise NotUpgraded("a backup needs feature level 10")
+        raise PermissionDenied("a backup needs the permission backup")
 
 
 @dataclass
@@ -89,9 +90,16 @@ class FakeClient:
         ttl: float | None = None,
         lease: int | None = None,
         keep_ttl: bool = False,
+        if_revision: int | None = None,
         fence: object = None,
     ) -> PutResult:
         self._called("put", key, value)
+        before = self.rows.get(key)
+        if if_revision not in (None, before.mod_revision if before else 0):
+            return PutResult(self.revision, before if prev else None, applied=False)
+        return self._stored(key, value, prev=prev)
+
+    def _stored(self, key: bytes, value: bytes, *, prev: bool = False) -> PutResult:
         self.revision += 1
         before = self.rows.get(key)
         created, version = (before.create_revision, before.version + 1) if before else (self.revision, 1)
@@ -152,11 +160,21 @@ class FakeClient:
         compares: Sequence[Compare],
         *,
         then: Sequence[Operation[Any]],
-        otherwise: Sequence[Operation[Any]],
+        otherwise: Sequence[Operation[Any]] | None = None,
         fence: object = None,
     ) -> TxnResult:
-        """Execute the transaction in a real state machine, which does not see the rows of this fake."""
+        """Execute the transaction in a real state machine, which does not see the rows of this fake.
+
+        A transaction without `otherwise` is a batch of `load`, which creates rows if all of them are absent.
+        """
         self._called("txn")
+        if otherwise is None:
+            puts = {as_bytes(put.key): as_bytes(put.value) for put in then if isinstance(put, Put)}
+            are_absent = self.rows.keys().isdisjoint(puts)
+            for key, value in puts.items() if are_absent else ():
+                self._stored(key, value)
+            return Mock(succeeded=are_absent)
+
         transaction = Txn(compares, then=then, otherwise=otherwise)
         command = Command(txn=TxnRequest())
         transaction.fill(command.txn)
@@ -201,7 +219,7 @@ class FakeClient:
 
     async def nodes(self, *, timeout: float | None = None) -> cluster_pb2.NodesResponse:
         if self.nodes_response is None:
-            raise NotUpgraded("the node runs an older release")
+            raise ConnectionLost("the node did not respond")
         return self.nodes_response
 
     async def finish_upgrade(self, *, without: Sequence[str]) -> int:

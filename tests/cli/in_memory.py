@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from ostraka.cli.app import run
-from ostraka.cli.session import Failure, Session, exit_code_of
+from ostraka._cli.app import run
+from ostraka._cli.session import Failure, Session, exit_code_of
 from ostraka.errors import OstrakaError
 from tests.cli.fakes import Outcome
 from tests.rigs.clocks import virtual_runner

@@ -13,10 +13,10 @@ import click
 import pytest
 
 import ostraka as sdk
-from ostraka._shared import extras
-from ostraka.cli.app import COMMANDS, TOPICS
-from ostraka.cli.app import ostraka as group
-from ostraka.cli.exits import MEANINGS, Exit
+from ostraka._cli.app import COMMANDS, TOPICS
+from ostraka._cli.app import ostraka as group
+from ostraka._cli.exits import MEANINGS, Exit
+from ostraka._util import extras
 from ostraka.errors import ConnectionLost, InvalidRequest, OstrakaError, OutcomeUnknown
 from tests.cli.fakes import FakeClient, Runner
 
@@ -114,7 +114,7 @@ def test_a_usage_error_exits_with_2(ostraka: Runner, client: FakeClient, argumen
 
 
 def test_an_endpoint_that_the_sdk_rejects_is_a_usage_error(capfd: pytest.CaptureFixture[str]) -> None:
-    from ostraka.cli.app import run
+    from ostraka._cli.app import run
 
     assert run(["get", "k", "--endpoints", "nowhere:"]) == 2
     assert "nowhere" in capfd.readouterr().err
@@ -151,7 +151,7 @@ def test_a_closed_pipe_ends_the_output_silently() -> None:
     reading, writing = os.pipe()
     os.close(reading)
     with os.fdopen(writing, "wb") as out:
-        command = [sys.executable, "-m", "ostraka.cli", "completion", "fish"]
+        command = [sys.executable, "-m", "ostraka", "completion", "fish"]
         done = subprocess.run(command, stdout=out, stderr=subprocess.PIPE)
     assert (done.returncode, done.stderr) == (141, b"")
 
@@ -167,7 +167,7 @@ def test_a_closed_pipe_ends_the_output_silently() -> None:
     ],
 )
 def test_closed_standard_streams_are_treated_as_empty(closed: str, out: str) -> None:
-    command = f"{sys.executable} -m ostraka.cli version {closed}"
+    command = f"{sys.executable} -m ostraka version {closed}"
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True)
     assert (done.returncode, done.stdout, done.stderr) == (0, out, "")
 
@@ -228,7 +228,7 @@ def test_completion_lists_the_commands(monkeypatch: pytest.MonkeyPatch, ostraka:
 @pytest.mark.deep
 def test_naming_a_command_imports_neither_grpc_nor_the_server_nor_rich() -> None:
     script = (
-        "import sys; from ostraka.cli.app import run; run(['get', '--help']);"
+        "import sys; from ostraka._cli.app import run; run(['get', '--help']);"
         "heavy = {'grpc', 'rich', 'asyncio', 'google.protobuf', 'ostraka_server'} & set(sys.modules);"
         "sys.exit(str(heavy) if heavy else 0)"
     )
@@ -239,7 +239,7 @@ def test_naming_a_command_imports_neither_grpc_nor_the_server_nor_rich() -> None
 def test_without_the_extra_the_command_explains_how_to_install_it(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    from ostraka.cli import main
+    from ostraka._cli import main
 
     monkeypatch.setitem(extras.MODULES, "cli", ("click", "no_such_module"))
     with pytest.raises(SystemExit) as caught:

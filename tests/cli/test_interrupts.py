@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from ostraka._cli.session import Session
 from ostraka.aio import Client
-from ostraka.cli.session import Session
 
 
 @pytest.fixture(autouse=True)

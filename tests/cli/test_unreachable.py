@@ -8,8 +8,8 @@ from threading import Event
 
 import pytest
 
-from ostraka.cli import unreachable
-from ostraka.cli.unreachable import hint_if_unreachable
+from ostraka._cli import unreachable
+from ostraka._cli.unreachable import hint_if_unreachable
 from tests.cli.fakes import FakeClient, Runner
 
 

@@ -24,12 +24,12 @@ LOCAL_WORK = 0.45
 """The part of a round trip that disks, timers and the network within a site may add to a whole number."""
 
 
-def run_apart(scenario: Scenario, round_trip_s: float = REGIONS_S, *, older_releases: bool = False) -> None:
+def run_apart(scenario: Scenario, round_trip_s: float = REGIONS_S) -> None:
     async def settled(cluster: Cluster) -> None:
         await cluster.sleep(4)  # A new cluster raises its feature level.
         await scenario(cluster)
 
-    run(settled, distance=Distance(round_trip_s), zones=3, older_releases=older_releases)
+    run(settled, distance=Distance(round_trip_s), zones=3)
 
 
 async def round_trips(cluster: Cluster, work: Awaitable[object]) -> float:
@@ -67,23 +67,20 @@ async def gets(cluster: Cluster, client: Client, count: int, pause_s: float = 0.
     return mean(counts)
 
 
-@pytest.mark.scaled
-@pytest.mark.parametrize("older_releases", [False, True])
-def test_connect_put_and_close(older_releases: bool) -> None:
-    """The session and the put are one write each. Only an older node makes the client wait for a third, the close."""
+def test_connect_put_and_close() -> None:
+    """The session and the put are one write each. The client does not wait for the third, which closes the session."""
 
     async def scenario(cluster: Cluster) -> None:
-        writes = 3 if older_releases else 2
-        await cluster.client_through(cluster.followers[0]).put("key", "value")  # An older node connects to forward.
+        await cluster.client_through(cluster.followers[0]).put("key", "value")
         before = sessions(cluster)
         for near, per_write in ((cluster.followers[0], 2), (cluster.must_lead, 1)):
             for endpoints in ([near.address], [], [], [], []):  # A client with all endpoints begins at a random one.
                 client = new_client(cluster, *endpoints, near=near)
-                assert await round_trips(cluster, put_and_close(client)) == exactly(writes * per_write)
+                assert await round_trips(cluster, put_and_close(client)) == exactly(2 * per_write)
 
         await cluster.until(lambda: sessions(cluster) == before, 1)
 
-    run_apart(scenario, older_releases=older_releases)
+    run_apart(scenario)
 
 
 @pytest.mark.deep

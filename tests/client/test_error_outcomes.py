@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from ostraka._routing.failures import Failures
+from ostraka._core.routing.failures import Failures
+from ostraka._transport import TransportError
 from ostraka.errors import OutcomeUnknown, Permanent, Retryable, from_wire
-from ostraka.transport import TransportError
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.coordination import merges

@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._devcluster.plan import plan
+from ostraka._cli.app import run as ostraka
+from ostraka._cli.commands.dev import environment
+from ostraka._cli.session import Session
+from ostraka._protocol.position import Position
+from ostraka._util.clock import BootClock
 from ostraka.aio import Client
-from ostraka.cli.app import run as ostraka
-from ostraka.cli.commands.dev import environment
-from ostraka.cli.session import Session
-from ostraka.clock import BootClock
 from ostraka.errors import Fenced, TooLarge
-from ostraka.position import Position
+from ostraka.testing._devcluster.plan import plan
 from ostraka.v1.common_pb2 import Position as Wire
 from ostraka.v1.common_pb2 import Reason
-from tests.client.leases.holding import TTL_S, holding
+from tests.client.core.leases.holding import TTL_S, holding
 from tests.machine.splitting import split_shard
 from tests.rigs.clocks import turns, virtual_time
 from tests.rigs.node.stepped import ScriptedNode

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest, values
 from prometheus_client.multiprocess import MultiProcessCollector
 
 import ostraka
-from ostraka import _tallies
-from ostraka.clock import BootClock
+from ostraka._core import tallies as _tallies
+from ostraka._util.clock import BootClock
 from ostraka.prometheus import register
 from ostraka.txn import Enqueue
+from ostraka.v1.access_pb2 import WhoAmIResponse
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import FakeCluster, client_of
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport, over_shards
@@ -22,7 +23,7 @@ from tests.rigs.transport.real_node import ADDRESS, NodeTransport, over_shards
 
 def test_each_node_has_its_metrics() -> None:
     registry, cluster = CollectorRegistry(), FakeCluster()
-    with ostraka.Client("a1:1", _transport=cluster) as client:
+    with ostraka.Client("a1:1", balancer="round_robin", _transport=cluster) as client:
         unregister = register(client, "orders", registry)
         register(client, "again", registry)
         with pytest.raises(ValueError, match="'orders' is already registered"):
@@ -91,7 +92,7 @@ def test_each_blocking_call_counts_once(export):
         client.transact(lambda tx: tx.put("b", tx.get("a").value))
         with pytest.raises(ostraka.NotACounter), client.lock("door", timeout=600):
             client.increment("a")
-        with pytest.raises(ostraka.NotUpgraded):
+        with pytest.raises(ostraka.Unsupported):
             client.access.whoami()
 
     succeeded = (
@@ -106,12 +107,12 @@ def test_each_blocking_call_counts_once(export):
         "lock_acquire",
         "lock_release",
     )
-    failed = {"increment NotACounter": 1, "whoami NotUpgraded": 1}
+    failed = {"increment NotACounter": 1, "whoami Unsupported": 1}
     assert calls(registry) == {f"{each} ok": 1 for each in succeeded} | failed
 
 
 @virtual_time
-async def test_the_steps_of_a_call_do_not_count_as_calls(clock):
+async def test_the_steps_of_a_call_do_not_count_as_calls(clock, monkeypatch):
     registry = CollectorRegistry()
     async with over_shards(clock) as client:
         register(client, registry=registry)
@@ -119,6 +120,7 @@ async def test_the_steps_of_a_call_do_not_count_as_calls(clock):
             await client.txn(then=[Enqueue("mail", "hello", key="once")])
         await client.delete(prefix="old/", atomic=False)
         client._core.caller.has_credentials = True  # A list then starts by requesting the user's grants.
+        monkeypatch.setattr(client._core, "call", AsyncMock(return_value=WhoAmIResponse()))
         await anext(client.ls())
     async with client_of(FakeCluster(has_membership=True), clock) as client:
         register(client, "admin", registry)
@@ -191,9 +193,8 @@ async def test_only_a_registered_client_is_wrapped_and_it_behaves_as_before(cloc
     async with over_shards(clock) as client:
         plain = client.get
         unregister = register(client, registry=CollectorRegistry())
-        with pytest.warns(FutureWarning) as warned:
+        with pytest.raises(TypeError, match="delete_many"):
             await client.delete("a", "b")
-        assert warned[0].filename == __file__
         with patch.object(ostraka.aio.Client, "get", return_value="mocked"):
             assert await client.get("k") == "mocked"
 

@@ -11,15 +11,15 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from ostraka import errors
-from ostraka._client.lifecycle import DENIED_PAUSE_S
+from ostraka._core.state.lifecycle import DENIED_PAUSE_S
 from ostraka.aio import Client
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
-from tests.client.calls.balanced_nodes import FAULTS as USELESS_NODES
-from tests.client.calls.balanced_nodes import Balanced
-from tests.client.calls.faulty_nodes import Faulty
-from tests.client.watches.watching import DENIAL, OUTAGE, fail_requests, set_behavior, with_client
+from tests.client.aio.watches.watching import DENIAL, OUTAGE, fail_requests, set_behavior, with_client
+from tests.client.core.calls.balanced_nodes import FAULTS as USELESS_NODES
+from tests.client.core.calls.balanced_nodes import Balanced
+from tests.client.core.calls.faulty_nodes import Faulty
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.transport.cluster import FakeCluster, FakeNode
 from tests.rigs.transport.locks import Locks
@@ -148,6 +148,7 @@ async def assert_is_healthy(cluster: Faulty, client: Client) -> None:
         node.frames.clear()
     for _ in range(30):
         await client.get("healthy")
+        await cluster.clock.sleep(0.1)  # The balancer sends a burst of reads to one node.
     await client.put("healthy", "")
     readers = [node for node in cluster.nodes if any(call.command.get.key == b"healthy" for call in node.calls)]
     writers = [node.name for node in cluster.nodes for call in node.calls if call.command.put.key == b"healthy"]
@@ -163,7 +164,7 @@ async def test_calls_watches_caches_and_locks_survive_each_repetition(clock: Vir
         await cluster.client() as client,
         client.watch("key") as watch,
         client.cache(prefix="key") as cache,
-        client.lock("lock"),
+        client.lock("lock", fence=False),
     ):
         for number in range(1, ROUNDS + 1):
             event = asyncio.ensure_future(anext(watch))

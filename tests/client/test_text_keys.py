@@ -16,11 +16,11 @@ import pytest
 
 import ostraka
 from ostraka import Position, aio, txn
+from ostraka._util.clock import BootClock
 from ostraka.backup.reader import BackupReader
 from ostraka.checking import History
-from ostraka.clock import BootClock
-from ostraka.errors import NotUpgraded
-from ostraka.testing.cluster import _split_keys
+from ostraka.errors import Unsupported
+from ostraka.testing._cluster import _split_keys
 from ostraka.v1.common_pb2 import Position as WirePosition
 from tests.backup import files
 from tests.compatibility import sdk
@@ -61,7 +61,7 @@ def is_record(path):
 def key_parameters():
     """Return the types that each key parameter accepts, by a name such as "ostraka.Client.get(key)"."""
     found = {}
-    for name, about in sdk.offered(sdk.all_public_names()).items():
+    for name, about in sdk.offered(sdk.public_names()).items():
         if "takes" not in about or NOT_KEYS.fullmatch(name):
             continue
         path, parameter = name.removesuffix(")").split("(")
@@ -111,7 +111,7 @@ class Scene:
         self._backup = backup
         self._form = form
         self._transport = RecordingTransport()
-        is_async = path.startswith(("ostraka.aio.", "ostraka.access."))
+        is_async = path.startswith(("ostraka.aio.", "ostraka._aio.access."))
         self.client = (aio.Client if is_async else ostraka.Client)(ADDRESS, timeout=60, _transport=self._transport)
         self.tx = self.client.transaction()
         self.history = History(lambda: 0.0)
@@ -123,7 +123,7 @@ class Scene:
             function = await self._function()
             try:
                 result = await self._plain(await done(function(**await self._arguments(function, parameter))))
-            except NotUpgraded:  # The rig does not implement the administrative call.
+            except Unsupported:  # The rig does not implement the administrative call.
                 assert self._transport.requests
                 result = None
             await done(self.tx.commit())
@@ -141,6 +141,8 @@ class Scene:
             "Cache": lambda: self.client.cache(prefix=""),
             "Client": lambda: self.client,
             "History": lambda: self.history,
+            "Job": lambda: self._job(self.client.queue("jobs"), b"5"),
+            "TypedJob": lambda: self._job(typed.queue("jobs"), 5),
             "Position": lambda: Position(WirePosition(parts=[{"revision": 1}, {"start": b"b", "revision": 2}])),
             "Queue": lambda: self.client.queue("jobs"),
             "Transaction": lambda: self.tx,
@@ -153,12 +155,20 @@ class Scene:
             return pkgutil.resolve_name(self._path)
         return getattr(await done(instances[owner.rpartition(".")[2]]()), name)
 
+    def _write(self, tx):
+        tx.put("written", "")
+        return done(None) if isinstance(self.client, aio.Client) else None
+
+    async def _job(self, queue, value):
+        await done(queue.put(value))
+        return await done(queue.take(60))
+
     async def _arguments(self, function, parameter):
         """Return the arguments that the function needs, together with `parameter`."""
         key = self._form(KEY)
         value = 5 if "Typed" in self._path else b"5"
         known = {
-            **dict.fromkeys(("key", "prefix", "start", "near", "name", "queue", "delimiter"), key),
+            **dict.fromkeys(("key", "prefix", "start", "after", "near", "name", "queue", "delimiter"), key),
             "end": self._form(END),
             "keys": [key],
             "items": {key: value},
@@ -167,6 +177,9 @@ class Scene:
             "values": [value],
             "ttl": 600,
             "revision": 1,
+            "id": 1,
+            "delay": 60,
+            "state": "ready",
             "process": 1,
             "limit": 1,
             "parties": 1,
@@ -191,12 +204,16 @@ class Scene:
         variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
         names = {name for name, each in parameters.items() if each.default is each.empty and each.kind not in variadic}
         names.add(parameter)
-        if parameter != "prefix":  # The end of a range, or an option, needs a start or a key.
+        if self._path.endswith(".reschedule"):
+            names.add("delay")
+        if parameter not in ("prefix", "after"):  # The end of a range, or an option, needs a start or a key.
             names |= {"key", "start"} & parameters.keys()
         return {name: known[name] for name in names}
 
     async def _plain(self, result):
         """Use a result, and convert it to a value that can be compared."""
+        if self._path.endswith(".transactional") and callable(result):
+            return await done(result(self._write)())
         if isinstance(result, txn.Operation):
             return repr(await done(self.client.txn(then=[result])))
         if type(result).__name__.endswith("Field"):

@@ -8,7 +8,6 @@ import pytest
 
 from ostraka_server.cluster import leader_balancer
 from ostraka_server.hosting import disk_speed
-from tests.simulation.stack.helpers import upgrades
 from tests.simulation.stack.helpers.leaders import assert_no_election, avoided, leaders
 from tests.simulation.stack.helpers.placement import sharded
 from tests.simulation.stack.scenarios.late_logs import steady_writes
@@ -126,27 +125,6 @@ def test_the_successor_is_the_near_voter(cause, follower):
         assert cluster.leader in near
 
     run(scenario, **REGIONS)
-
-
-@pytest.mark.deep
-def test_a_distant_leader_stays_until_the_upgrade_is_finished():
-    async def scenario(cluster):
-        far, newer, older = cluster.nodes
-        near = leave_far_away(cluster, far)
-        for host in far, newer:
-            await upgrades.replace(cluster, host)
-        await cluster.sleep(3.0)
-        cluster.must_lead.process.call(cluster.must_lead.up.group.transfer, far.id)
-        await cluster.until(lambda: cluster.leader is far, 3.0)
-        await assert_no_election(cluster, 45.0)
-        assert far.up.node.board.leader_waits_for == {1: "the upgrade to 0.7 is not finished"}
-
-        await upgrades.replace(cluster, older)
-        await cluster.sleep(3.0)
-        await cluster.client().finish_upgrade()
-        await cluster.until(lambda: cluster.leader in near, 10.0)
-
-    run(scenario, older_releases=True, **REGIONS)
 
 
 @pytest.mark.deep

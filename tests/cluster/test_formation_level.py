@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 from google.protobuf.message import Message
 
-from ostraka import NotUpgraded
-from ostraka.recipes.queue.producer import PUT
-from ostraka.recipes.queue.remote import TAKE
-from ostraka.transport import (
+from ostraka._aio.queue.producer import PUT
+from ostraka._aio.queue.remote import TAKE
+from ostraka._transport import (
     COMPARE_RANGE,
     CONFIGURE_PLACEMENT,
     DESCRIBE_CLUSTER,
@@ -25,6 +25,7 @@ from ostraka.transport import (
     Method,
     TransportError,
 )
+from ostraka.errors import Retryable, from_wire
 from ostraka.v1.backup_pb2 import DescribeClusterRequest, RecordBackupRequest
 from ostraka.v1.check_pb2 import CompareRangeRequest, HashRangeRequest
 from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, PreferLeadersRequest, SplitRequest
@@ -35,6 +36,7 @@ from ostraka.v1.quota_pb2 import ListQuotasRequest
 from ostraka.v1.restore_pb2 import RestoreSettingsRequest
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.levels import HIGHEST
+from tests.simulation.stack.helpers.upgrades import at_first_level
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
 pytestmark = pytest.mark.simulation
@@ -55,54 +57,29 @@ REQUESTS: dict[Method[Any], Message] = {
 }
 
 
-async def reasons(cluster: Cluster, method: Method[Any]) -> set[str]:
-    """Send a request to each node, without the SDK's retries, and return the reasons of the errors."""
-    await cluster.until(lambda: cluster.leader_of(0) is not None, 5.0)
-    await cluster.sleep(0.5)
-    found = set()
-    for host in cluster.nodes:
-        with pytest.raises(TransportError) as failed:
-            await method.call(cluster.client().wire, host.address, REQUESTS[method], 1.0)
-        assert failed.value.error.detail.surely_not_done
-        found.add(Reason.Name(failed.value.error.detail.reason))
-    return found
-
-
 @pytest.mark.deep
-@pytest.mark.parametrize("method", REQUESTS, ids=lambda method: method.path.rpartition("/")[2])
-def test_a_request_may_be_retried_while_the_level_is_being_raised(
-    method: Method[Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_request_succeeds_or_may_be_retried_while_the_level_is_being_raised() -> None:
     async def scenario(cluster: Cluster) -> None:
-        assert await reasons(cluster, method) == {"NOT_READY"}
-        cluster.after(3.0, monkeypatch.undo)
-        await cluster.client().configure_placement(paused=True, timeout=10.0)
-        await cluster.until(lambda: all(group.machine.level == HIGHEST for group in cluster.groups(1)), 5.0)
-        await method.call(cluster.client().wire, cluster.nodes[0].address, REQUESTS[method], 1.0)
+        await cluster.until(lambda: cluster.leader_of(0) is not None, 5.0)
+        wire = cluster.client().wire
+        for method in (COMPARE_RANGE, CONFIGURE_PLACEMENT, HASH_RANGE, PREFER_LEADERS):
+            for host in cluster.nodes:
+                with pytest.raises(TransportError) as failed:
+                    await method.call(wire, host.address, REQUESTS[method], 1.0)
+                assert isinstance(from_wire(failed.value.error, write=True, origin=""), Retryable), (
+                    method.path,
+                    failed.value.error,
+                )
 
-    monkeypatch.setattr(Upgrade, "_raise_if_due", lambda self, group: None)
-    run(scenario)
-
-
-@pytest.mark.deep
-def test_a_command_is_retried_until_the_level_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        cluster.after(3.0, monkeypatch.undo)
+        cluster.after(3.0, first_level.close)
         assert await cluster.client().increment("visits", timeout=10.0) == 1
+        await cluster.client().configure_placement(paused=True, timeout=10.0)
+        for method, request in REQUESTS.items():
+            await method.call(wire, cluster.nodes[0].address, request, 2.0)
 
-    monkeypatch.setattr(Upgrade, "_raise_if_due", lambda self, group: None)
-    run(scenario)
-
-
-@pytest.mark.deep
-def test_a_cluster_that_older_releases_have_formed_still_needs_the_upgrade() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        for method in REQUESTS:
-            assert await reasons(cluster, method) == {"NOT_UPGRADED"}
-        with pytest.raises(NotUpgraded):
-            await cluster.client().increment("visits")
-
-    run(scenario, older_releases=True)
+    with ExitStack() as first_level:
+        first_level.enter_context(at_first_level())
+        run(scenario)
 
 
 @pytest.mark.deep

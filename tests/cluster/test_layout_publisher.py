@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.cluster.leader_tasks import run_while_leading
-from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, RoutingTable
+from ostraka_server.gateway.routing import LAYOUT_KEY, Layout, RoutingTable
 from ostraka_server.shard.group import Group
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.stepped import ScriptedNode
@@ -36,7 +36,7 @@ async def test_the_first_leader_publishes_the_first_layout_and_the_next_does_not
     script.accept()
     row = script.group.machine.get(LAYOUT_KEY)
     assert row is not None
-    assert row.value == FIRST_LAYOUT.encode()
+    assert [(shard.group, shard.next) for shard in Layout.decode(row.value).shards] == [(1, 2)]
     script.deposed()
     await lead(script)
     script.accept()

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from ostraka._health.verdict import Health, verdict_of
-from ostraka.cli.survey import survey
+from ostraka._cli.survey import survey
+from ostraka._protocol.health.verdict import Health, verdict_of
 from ostraka_server.cluster import leader_balancer, slow_node
 from ostraka_server.config import Placement
 from ostraka_server.hosting.disk_speed import WINDOW_S

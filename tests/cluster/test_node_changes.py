@@ -7,15 +7,14 @@ from collections.abc import Callable
 
 import pytest
 
-from ostraka.transport import ADD_NODE, TransportError
-from ostraka.v1.cluster_pb2 import AddNodeRequest, ChangeResponse, Node
+from ostraka._transport import ADD_NODE, TransportError
+from ostraka.v1.cluster_pb2 import AddNodeRequest, ChangeResponse
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.config.sections import Placement
 from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.membership.directory import Directory
 from ostraka_server.shard.group import Group
-from tests.simulation.stack.helpers.upgrades import from_older_releases
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
 
@@ -131,21 +130,6 @@ def test_without_a_quorum_the_error_names_the_unreachable_nodes() -> None:
         assert "cannot reach n2, n3" in error.message
 
     run(scenario)
-
-
-@pytest.mark.deep
-def test_before_the_upgrade_is_finished_every_node_rejects_a_change_and_no_directory_is_stored() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.sleep(3.0)
-        for host in cluster.nodes:
-            error = await add(cluster, host, "n4")
-            assert isinstance(error, Error)
-            assert (error.detail.reason, directory(host).version) == (Reason.NOT_UPGRADED, 0)
-            assert [(node.state, node.reachable) for node in finish(host.up.node.status.nodes()).nodes] == [
-                (Node.ACTIVE, True)
-            ] * 3
-
-    from_older_releases(scenario)
 
 
 @pytest.mark.deep

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from ostraka.errors import ChangeIncomplete, InvalidRequest, NotUpgraded
+from ostraka.errors import ChangeIncomplete, InvalidRequest
 from ostraka_server.cluster import leader_balancer
 from ostraka_server.config import Placement
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -284,12 +284,3 @@ def test_a_wait_ends_if_another_request_changes_the_preference():
             await client.wait_for_change(change)
 
     run(scenario, zones=3)
-
-
-@pytest.mark.deep
-def test_a_cluster_with_older_nodes_rejects_a_preference():
-    async def scenario(cluster: Cluster) -> None:
-        with pytest.raises(NotUpgraded, match=r"since 0\.6"):
-            await cluster.client().prefer_leaders("zone1")
-
-    run(scenario, zones=3, older_releases=True)

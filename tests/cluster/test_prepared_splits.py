@@ -61,7 +61,7 @@ def test_the_leader_waits_for_itself_and_a_majority(slow, waits):
     assert copies_used(scenario) == 3
 
 
-def test_the_leader_does_not_wait_for_voters_that_report_no_copy_like_release_0_6():
+def test_the_leader_does_not_wait_for_voters_that_report_no_copy():
     async def scenario(cluster):
         async with large_shard(cluster, copy_s=1.0):
             for host in cluster.followers:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from ostraka.transport import SPLIT
+from ostraka._transport import SPLIT
 from ostraka.v1.cluster_pb2 import SplitRequest, SplitResponse
 from ostraka.v1.common_pb2 import Reason
 from ostraka_server.admin.methods import METHODS

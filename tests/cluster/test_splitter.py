@@ -22,7 +22,6 @@ from ostraka_server.config import Split
 from ostraka_server.gateway.routing import SHARDS_MAX, Shard, ShardDescriptor
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.split_preparation import KEPT_S
-from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
 from tests.machine.commands import delete, get, put
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
@@ -74,10 +73,10 @@ class Preparation:
 class Splitting:
     """A splitter that runs on a single node with the settings in `config`."""
 
-    def __init__(self, clock: VirtualClock, *keys: bytes, level: int = Level.SHARDS, **config: Any) -> None:
+    def __init__(self, clock: VirtualClock, *keys: bytes, **config: Any) -> None:
         """Create the node, and put `keys`."""
         self.clock = clock
-        self.node = SteppedNode(clock, level=level)
+        self.node = SteppedNode(clock)
         for key in keys:
             self.node.submit(put(key))
         self.hosted = dict[int, Hosted]()
@@ -144,7 +143,7 @@ async def test_shard_is_split_at_the_requested_key(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_a_split_that_is_proposed_behind_a_pin_is_rejected(clock: VirtualClock) -> None:
-    splitting = Splitting(clock, level=Level.ETCD)
+    splitting = Splitting(clock)
     proposer = splitting.node.groups[1].proposer
     split = proposer.split
 
@@ -272,20 +271,6 @@ async def test_repeated_requests_for_different_keys_prepare_each_split_once(cloc
     with patch.object(Preparation, "prepare", prepare_slowly):
         await asyncio.gather(repeat(b"m", 0.0), repeat(b"f", 0.5))
     assert (started, splitting.starts) == ([b"m", b"f"], [b"", b"f", b"m"])
-
-
-@virtual_time
-async def test_no_shard_is_split_below_the_feature_level_for_shards(clock: VirtualClock) -> None:
-    splitting = Splitting(clock, b"a", b"z", level=Level.FIRST, split_at=(b"m",))
-    reason, message = await splitting.rejected(1, b"m")
-    assert reason == Reason.NOT_UPGRADED
-    assert "a split" in message
-    await clock.sleep(5 * CHECK_INTERVAL_S)
-    assert splitting.starts == [b""]
-    splitting.node.groups[1].proposer.raise_level(Level.SHARDS)
-    splitting.node.settle()
-    await clock.sleep(2 * CHECK_INTERVAL_S)
-    assert splitting.starts == [b"", b"m"]
 
 
 @virtual_time

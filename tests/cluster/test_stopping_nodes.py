@@ -72,7 +72,7 @@ async def outvote(cluster, client, leader, stopping):
     await Repairer(leader.config.check, None, leader.process.clock, None).hand_over(hosted)
 
 
-async def transfer_like_an_older_release(cluster, client, leader, stopping):
+async def transfer_before_the_notice_arrives(cluster, client, leader, stopping):
     leader.process.happen("transfer", lambda: leader.up.group.transfer(stopping.id))
 
 
@@ -83,7 +83,7 @@ async def crash(cluster, client, leader, stopping):
 
 
 HAND_OVER = (drain, fill_disk, stop, move_replica, outvote)
-OTHERS = (balance, prefer, slow_down, transfer_manually, transfer_like_an_older_release, crash)
+OTHERS = (balance, prefer, slow_down, transfer_manually, transfer_before_the_notice_arrives, crash)
 
 
 @pytest.mark.deep
@@ -105,7 +105,7 @@ def test_a_stopping_node_receives_no_leadership(cause):
 
         # An attempt that the node ignores would still pause writes.
         was_asked = any(g.replica.ignored["take-over by one that may not lead"] for g in cluster.groups(1))
-        assert was_asked == (cause is transfer_like_an_older_release)
+        assert was_asked == (cause is transfer_before_the_notice_arrives)
 
     run(scenario, size=4 if cause is move_replica else 3, zones=3 * (cause is prefer), placement=Placement(replicas=3))
 

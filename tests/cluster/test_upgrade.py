@@ -11,7 +11,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka_server.cluster.upgrade import CHECK_INTERVAL_S, Upgrade
 from ostraka_server.config import Address, Config, Member
 from ostraka_server.config import Upgrade as Settings
-from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.levels import HIGHEST, MINIMUM
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.peers.admission.member_levels import MemberLevels
 from ostraka_server.wire.membership_pb2 import Notice, Notices
@@ -22,7 +22,7 @@ from tests.shard.script import Script
 
 DELAY_S = 3600.0
 ABSENT = "is not connected (if it is permanently down, use `ostraka upgrade --finish --without {}`)"
-OLD = Hello()
+OLD = Hello(feature_level=MINIMUM)
 NEW = Hello(feature_level=HIGHEST)
 
 
@@ -52,6 +52,7 @@ class Node:
             members=tuple(Member(name, Address(name, 1), Address(name, 2)) for name in names),
             listen_replica=Address("n1", 1),
             listen_client=Address("n1", 2),
+            require_tls=False,
             listen_http=Address("n1", 3),
             upgrade=Settings(finish_after_ms=int(1000 * finish_after_s)),
         )
@@ -113,9 +114,9 @@ async def test_new_cluster_starts_at_the_level_that_all_its_nodes_support(clock:
 async def test_leader_waits_for_the_delay_after_all_nodes_support_a_level(clock: VirtualClock) -> None:
     node = Node(clock, NEW, OLD)
     node.script.lead()
-    assert await node.level(2 * DELAY_S) == 4
+    assert await node.level(2 * DELAY_S) == MINIMUM
     node.levels.receive_hello("n3", NEW)
-    assert await node.level(DELAY_S - 2 * CHECK_INTERVAL_S) == 4
+    assert await node.level(DELAY_S - 2 * CHECK_INTERVAL_S) == MINIMUM
     assert await node.level(4 * CHECK_INTERVAL_S) == HIGHEST
     await node.stop()
 
@@ -124,7 +125,7 @@ async def test_leader_waits_for_the_delay_after_all_nodes_support_a_level(clock:
 async def test_delay_of_0_disables_the_automatic_upgrade(clock: VirtualClock) -> None:
     node = Node(clock, NEW, NEW, finish_after_s=0)
     node.script.lead()
-    assert await node.level(1000 * CHECK_INTERVAL_S) == 4
+    assert await node.level(1000 * CHECK_INTERVAL_S) == MINIMUM
     assert node.upgrade.waits_for(node.group) == ["`ostraka upgrade --finish`"]
     await node.stop()
 
@@ -135,7 +136,7 @@ async def test_level_is_not_raised_while_a_node_is_disconnected(clock: VirtualCl
     node = Node(clock, NEW, NEW, finish_after_s=1)
     node.connections.heard.remove("n3")
     node.script.lead()
-    assert await node.level(100.0) == 4
+    assert await node.level(100.0) == MINIMUM
     node.connections.heard.add("n3")
     assert await node.level() == HIGHEST
     await node.stop()
@@ -145,7 +146,7 @@ async def test_level_is_not_raised_while_a_node_is_disconnected(clock: VirtualCl
 async def test_node_that_never_sent_a_hello_blocks_the_upgrade(clock: VirtualClock) -> None:
     node = Node(clock, NEW, finish_after_s=1)
     node.script.lead()
-    assert await node.level(100.0) == 4
+    assert await node.level(100.0) == MINIMUM
     await node.stop()
 
 
@@ -185,7 +186,7 @@ def test_group_reports_the_nodes_that_it_waits_for(connected: bool) -> None:
         node = Node(clock, NEW, OLD)
         if not connected:
             node.connections.heard.clear()
-        old, gone = "n3 still runs release 0.1", "n2 " + ABSENT.format("n2")
+        old, gone = "n3 still runs release 0.9", "n2 " + ABSENT.format("n2")
         assert node.upgrade.waits_for(node.group) == (
             [old] if connected else [gone, f"{old} and {ABSENT.format('n3')}"]
         )
@@ -224,11 +225,15 @@ async def test_a_group_reaches_the_level_of_the_others_without_a_node_that_is_do
 
 
 @virtual_time
-async def test_a_group_reaches_the_level_of_the_others_while_a_later_upgrade_is_open(clock: VirtualClock) -> None:
-    node = Node(clock, NEW, Hello(feature_level=HIGHEST, cluster_level=Level.WATCHES))
+async def test_a_leader_raises_its_group_to_the_minimum_without_waiting_for_any_node(clock: VirtualClock) -> None:
+    node = Node(clock, finish_after_s=0)
+    node.connections.heard.clear()
+    await turns()
+
     node.script.lead()
-    assert await node.level() == Level.WATCHES
-    assert await node.level() == Level.WATCHES
+    node.script.accept()
+    assert node.group.machine.level == MINIMUM
+    assert await node.level() == MINIMUM
     await node.stop()
 
 
@@ -266,10 +271,10 @@ def test_a_request_may_be_retried_if_its_level_has_been_decided(
 @pytest.mark.parametrize(
     ("third", "notice", "reason"),
     [
-        (NEW, Notice(feature_level=Level.FIRST), Reason.NOT_READY),
-        (OLD, Notice(feature_level=Level.FIRST), Reason.NOT_UPGRADED),
-        (NEW, Notice(feature_level=Level.FIRST, serving=True), Reason.NOT_UPGRADED),
-        (NEW, Notice(feature_level=Level.FIRST, serving=True, decided_through=9), Reason.NOT_READY),
+        (NEW, Notice(feature_level=MINIMUM), Reason.NOT_READY),
+        (OLD, Notice(feature_level=MINIMUM), Reason.NOT_UPGRADED),
+        (NEW, Notice(feature_level=MINIMUM, serving=True), Reason.NOT_UPGRADED),
+        (NEW, Notice(feature_level=MINIMUM, serving=True, decided_through=9), Reason.NOT_READY),
         (NEW, Notice(feature_level=HIGHEST, serving=True), Reason.NOT_READY),
     ],
     ids=["no leader", "older node", "current leader", "replaying leader", "upgraded leader"],
@@ -287,7 +292,7 @@ def test_a_follower_demands_an_upgrade_only_if_it_knows_the_level(third: Hello, 
 
 
 @pytest.mark.parametrize(
-    ("asked", "returns", "level"), [(HIGHEST, False, HIGHEST), (HIGHEST, True, 4), (HIGHEST - 1, False, 4)]
+    ("asked", "returns", "level"), [(HIGHEST, False, HIGHEST), (HIGHEST, True, MINIMUM), (HIGHEST - 1, False, MINIMUM)]
 )
 def test_an_exclusion_holds_only_for_its_level_and_while_the_node_is_down(
     asked: int, returns: bool, level: int

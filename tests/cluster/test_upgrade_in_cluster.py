@@ -6,7 +6,7 @@ import pytest
 
 from ostraka.errors import NotUpgraded
 from ostraka_server.gateway.routing import SHARDS
-from ostraka_server.levels import HIGHEST, UnknownLevel
+from ostraka_server.levels import HIGHEST, MINIMUM, UnknownLevel
 from tests.simulation.stack.helpers.upgrades import from_older_releases, replace
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
@@ -36,9 +36,9 @@ def test_nodes_can_be_upgraded_and_rolled_back_until_the_upgrade_is_finished() -
         await replace(cluster, two, older=True)
         assert (await client.get("key")).value == b"n3"  # type: ignore[union-attr]
         await cluster.sleep(1.0)
-        with pytest.raises(NotUpgraded, match=r"n2 still runs release 0\.1"):
+        with pytest.raises(NotUpgraded, match=r"n2 still runs release 0\.9"):
             await cluster.client(one.address).finish_upgrade()
-        assert levels(cluster) == {4}
+        assert levels(cluster) == {MINIMUM}
         await replace(cluster, two)
         await cluster.sleep(1.0)
         assert await client.finish_upgrade() == HIGHEST
@@ -64,7 +64,7 @@ def test_a_node_that_was_rolled_back_while_the_upgrade_finished_is_rejected_by_i
         late.older_release = True
         late.start()
         await cluster.sleep(5.0)
-        assert (late.up.group.leader_node, late.up.group.machine.level) == (None, 4)
+        assert (late.up.group.leader_node, late.up.group.machine.level) == (None, MINIMUM)
         assert {host.up.node.handshake.levels.outdated for host in (one, two)} == {frozenset({"n3"})}
         await cluster.client(one.address, two.address).put("key", "value")
         late.kill()

@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._calls.caller import ClusterCaller
+from ostraka._core.calls.caller import ClusterCaller
 from ostraka.errors import NotACounter, OutcomeUnknown, OutOfBounds, PermissionDenied
 from ostraka.txn import Increment, Put, absent
 from ostraka.v1.exchange_pb2 import Command
@@ -74,6 +74,8 @@ def test_a_copy_of_the_write_that_took_the_last_item_succeeds_too():
         with patch.object(Run, "_send", delay_first_stage):
             await asyncio.gather(sell(), sell())
 
+        for reply in replies:
+            reply.txn.header.time = 0  # It is that of the response, and not of the write.
         assert replies[0] == replies[1]
         assert (await client.get("z")).value == b"0"
 

@@ -2,11 +2,10 @@
 
 import pytest
 
-from ostraka.errors import NotACounter, NotUpgraded
+from ostraka.errors import NotACounter
 from ostraka.txn import Expire, Get, Increment
 from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
-from tests.simulation.stack.helpers.upgrades import from_older_releases
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.workloads.counters import COUNT_BITS, Attempted, problems_of
@@ -72,13 +71,3 @@ def test_a_failed_increment_in_any_shard_cancels_the_transaction_and_its_leases(
         assert not any(group.machine.lessor.leases for each in cluster.group_numbers for group in cluster.groups(each))
 
     run(scenario)
-
-
-def test_updates_need_an_upgraded_cluster():
-    async def scenario(cluster):
-        client = cluster.client()
-        for call in (client.increment("k"), client.expire("k", 5), client.ttl("k"), client.txn(then=[Increment("k")])):
-            with pytest.raises(NotUpgraded):
-                await call
-
-    from_older_releases(scenario)

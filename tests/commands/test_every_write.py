@@ -96,6 +96,7 @@ def without_leader(reply):
     """Return a copy of a reply that does not name the leader, which the balancer may move between two attempts."""
     reply = deepcopy(reply)
     result = getattr(reply, reply.WhichOneof("result"))
+    result.header.time = 0  # It is that of the response, and not of the write.
     if hasattr(result, "header"):
         result.header.ClearField("node")
         result.header.ClearField("ballot_round")

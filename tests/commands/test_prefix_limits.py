@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka._shared.etcd_prefix import VALUE_BYTES_MAX as ETCD_VALUE_BYTES_MAX
+from ostraka._protocol.etcd_prefix import VALUE_BYTES_MAX as ETCD_VALUE_BYTES_MAX
 from ostraka.v1.common_pb2 import TOO_LARGE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare

@@ -108,6 +108,8 @@ ONE_KEY = {
     "stage": Command(stage=StageRequest(start=b"k", end=b"k\0")),
     "commit": Command(commit=CommitRequest(start=b"k", end=b"k\0")),
     "resolve": Command(resolve=ResolveRequest(start=b"k", end=b"k\0")),
+    "snapshot": Command(snapshot={"ranges": [{"start": b"k", "end": b"k\0"}]}),
+    "cut": Command(cut={"start": b"k", "end": b"k\0"}),
     "outcome": Command(outcome=OutcomeRequest(attempt=ANCHORED)),
     "forget": Command(forget=ForgetRequest(attempts=[ANCHORED])),
 }

@@ -9,9 +9,9 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.calls.lease_responses import LEADER_READERS
 from ostraka_server.calls.responses import READERS
 from ostraka_server.commands.spec import CrossShard, Routing, always, never
-from ostraka_server.commands.table import CHANGES, MISSING, RESERVATION_REQUESTS, SPECS, request_in
+from ostraka_server.commands.table import CHANGES, MISSING, RESERVATION_REQUESTS, SNAPSHOT, SPECS, request_in
 from ostraka_server.coordination.merges import MERGES
-from ostraka_server.levels import Level
+from ostraka_server.levels import MINIMUM
 from tests.machine.bases import empty
 
 FIELDS = list(Command.DESCRIPTOR.oneofs_by_name["request"].fields)
@@ -29,7 +29,7 @@ def test_a_command_has_a_handler_for_reading_or_writing_as_it_needs(field: Field
     is_logged = spec.read_only is not always and spec.cross_shard is not CrossShard.COORDINATE
     assert (spec in empty().handlers) is is_logged, "see Machine._create_handlers"
     is_served_by_shard = spec is CHANGES or spec in RESERVATION_REQUESTS  # See shard/watches/ and shard/reservations/.
-    has_reader = spec in READERS or spec in LEADER_READERS or is_served_by_shard
+    has_reader = spec in READERS or spec in LEADER_READERS or is_served_by_shard or spec is SNAPSHOT  # It is merged.
     assert has_reader is (spec.read_only is not never), "see calls/responses.py"
 
 
@@ -41,7 +41,7 @@ def test_a_command_that_is_scattered_over_shards_has_a_merge_function() -> None:
 def test_the_entries_are_consistent() -> None:
     for spec in SPECS.values():
         fields = spec.request_type.DESCRIPTOR.fields_by_name
-        assert bool(spec.feature) is (spec.level > Level.FIRST), spec.name
+        assert bool(spec.feature) is (spec.level > MINIMUM), spec.name
         assert spec.has_read_options is ("strength" in fields), spec.name
         assert (spec.routing is Routing.SHARD_NUMBER) is ("shard" in fields), spec.name
         assert spec.read_only is always or not spec.any_replica, spec.name

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from copy import copy
-from types import SimpleNamespace
 
 import pytest
 
-from ostraka._client.check import check_shards, hash_shard, hash_shards
-from ostraka._shared import row_hash
+from ostraka._protocol import row_hash
+from ostraka.backup._replica_checks import check_shards, hash_shard, hash_shards
 from ostraka.backup.create import create_stale_backup
-from ostraka.errors import NoSuchNode, NoSuchShard, NotUpgraded
+from ostraka.errors import NoSuchNode, NoSuchShard
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka_server.config import Check, History
 from ostraka_server.consistency import checker, comparison, hashing, repair
-from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.shard.checkpoint import compaction
 from ostraka_server.status import reporter
 from ostraka_server.values import Row
@@ -153,39 +150,6 @@ def test_a_check_that_reads_values_finds_one_that_does_not_match_its_checksum():
         assert hosted.group.stats.damaged_stores == 1
 
     run(scenario)
-
-
-@pytest.mark.deep
-@pytest.mark.parametrize(("field", "level"), [("by_checksums", "CHECKSUM_HASHES"), ("by_sums", "ROW_SUMS")])
-def test_a_node_that_ignores_the_kind_of_hash_is_unchecked_instead_of_outvoted(monkeypatch, field, level):
-    async def scenario(cluster: Cluster) -> None:
-        old = next(host for host in cluster.voters(1) if not host.leads_group(1))
-        original = hashing.RangeHasher.hash
-
-        async def hash_like_an_old_node(hasher, request, timeout_s):
-            request = copy(request)
-            if request.node == old.name:
-                request.ClearField(field)
-            return await original(hasher, request, timeout_s)
-
-        monkeypatch.setattr(hashing.RangeHasher, "hash", hash_like_an_old_node)
-        assert findings(await check(cluster, read_values=False)) == {old.name: "UNCHECKED"}
-
-        monkeypatch.setattr(comparison, "Level", SimpleNamespace(**{**Level.__members__, level: HIGHEST + 1}))
-        assert findings(await check(cluster, read_values=False)) == {}
-
-    run(scenario)
-
-
-@pytest.mark.deep
-def test_a_cluster_below_the_feature_level_rejects_a_check_and_runs_none():
-    async def scenario(cluster: Cluster) -> None:
-        with pytest.raises(NotUpgraded):
-            await check(cluster)
-        await cluster.sleep(3.0)
-        assert [state(host).rows.compared_at_ms for host in cluster.nodes] == [0, 0, 0]
-
-    run(scenario, Check(interval_ms=1000), older_releases=True)
 
 
 @pytest.mark.deep

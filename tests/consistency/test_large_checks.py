@@ -6,12 +6,10 @@ from itertools import cycle
 
 import pytest
 
-from ostraka._client import check as client_check
-from ostraka.backup import cuts
+from ostraka.backup import _replica_checks as client_check
 from ostraka.v1.check_pb2 import ScrubReplicaResponse
 from ostraka_server.calls import errors
 from ostraka_server.consistency import comparison, hashing, scrubs
-from ostraka_server.levels import Level
 from tests.simulation.stack.helpers.backups import create
 from tests.simulation.stack.helpers.consistency_checks import ALERT_ONLY, KEYS, check, corrupt, findings, run
 from tests.simulation.stack.simulator.cluster import Cluster
@@ -98,7 +96,7 @@ def test_damage_is_found_and_is_not_mistaken_for_divergence(changes, read_values
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("obstacle", ["older release", "no progress", "endless restarts"])
+@pytest.mark.parametrize("obstacle", ["error", "no progress", "endless restarts"])
 def test_the_values_are_read_if_a_replica_is_not_scrubbed(monkeypatch, obstacle):
     shares = cycle([0.1, 0.3, 0.5, 0.7, 0.9])
 
@@ -106,10 +104,10 @@ def test_the_values_are_read_if_a_replica_is_not_scrubbed(monkeypatch, obstacle)
         return ScrubReplicaResponse(state=ScrubReplicaResponse.RUNNING, progress=next(shares))
 
     async def reject(*_):
-        raise errors.RequestFailed(errors.needs_upgrade("a scrub", Level.ROW_SUMS))
+        raise errors.RequestFailed(errors.overloaded("the queue of requests"))
 
     async def scenario(cluster: Cluster) -> None:
-        if obstacle == "older release":
+        if obstacle == "error":
             monkeypatch.setattr(scrubs.Scrubber, "scrub", reject)
         elif obstacle == "endless restarts":
             monkeypatch.setattr(scrubs.Scrubber, "scrub", restart)
@@ -131,18 +129,4 @@ def test_a_backup_does_not_count_a_damaged_replica_as_a_witness(tmp_path):
         result = await create(cluster.client_through(cluster.must_lead), tmp_path / "backup.db")
         assert (result.cut.confirmation, stats.damaged_stores) == ((True, "", ""), 1)
 
-    run(scenario)
-
-
-@pytest.mark.deep
-@pytest.mark.parametrize("level", [Level.ROW_HASHES, Level.CHECKSUM_HASHES])
-def test_a_backup_of_an_older_cluster_is_confirmed_by_hashes(monkeypatch, hashed, tmp_path, level):
-    async def lowest_level(client):
-        return level
-
-    async def scenario(cluster: Cluster) -> None:
-        assert (await create(cluster.client(), tmp_path / "backup.db")).cut.confirmation == (True, "", "")
-        assert hashed
-
-    monkeypatch.setattr(cuts, "lowest_level", lowest_level)
     run(scenario)

@@ -14,7 +14,6 @@ from ostraka_server.hosting import replicas
 from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.shard import divergence
 from ostraka_server.status import reporter
-from ostraka_server.wire.membership_pb2 import Notice
 from tests.simulation.stack.helpers.consistency_checks import KEYS, check, corrupt, findings, flushed, state
 from tests.simulation.stack.helpers.placement import outsiders
 from tests.simulation.stack.scenarios import recovery
@@ -97,20 +96,8 @@ async def empty(cluster: Cluster, host: Host) -> None:
     await cluster.until(lambda: value(host) is not None, 10.0)
 
 
-@pytest.mark.parametrize("change", ["replace", "remove", "move", "move to an older release"])
-def test_a_wrong_leader_is_repaired_before_a_correct_voter_leaves(change, kept, monkeypatch):
-    if change == "move to an older release":
-        describe = replicas.notice_of
-
-        def without_evidence(*arguments) -> Notice:
-            notice = describe(*arguments)
-            notice.ClearField("evidence")
-            return notice
-
-        monkeypatch.setattr(replicas, "notice_of", without_evidence)
-        monkeypatch.setattr(checker, "needs_confirmation", lambda hosted: False)
-        monkeypatch.setattr(replicas.HostedGroup, "is_unconfirmed", False)
-
+@pytest.mark.parametrize("change", ["replace", "remove", "move"])
+def test_a_wrong_leader_is_repaired_before_a_correct_voter_leaves(change, kept):
     async def scenario(cluster: Cluster) -> None:
         client, diverged, leaving = cluster.client(), cluster.must_lead, cluster.followers[0]
         corrupt(cluster, diverged)

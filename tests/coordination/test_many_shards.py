@@ -9,8 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._calls.caller import ClusterCaller
-from ostraka._calls.snapshots import read_range
+from ostraka._core.calls.caller import ClusterCaller
+from ostraka._core.calls.snapshots import read_range
 from ostraka.errors import Compacted, InvalidRequest, OstrakaError, OutcomeUnknown, TooLarge
 from ostraka.txn import Put
 from ostraka.v1.kv_pb2 import DESCENDING, RangeRequest

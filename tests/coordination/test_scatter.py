@@ -13,18 +13,16 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.coordination.merges import MERGES, SLOW_SHARD_S
+from ostraka_server.coordination.merges import MERGES
 from ostraka_server.coordination.scatter import OVERLOAD_RETRY_S, ScatterGather, Slice, split
 from ostraka_server.gateway.routing import Shard
 from ostraka_server.gateway.shard_client import ShardClient
-from ostraka_server.machine.claims import of_key
 from tests.machine.commands import put, register
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.stepped import SteppedNode
 
 TWO_SHARDS = [Shard(1, 1, b"", b"m"), Shard(2, 2, b"m", b"")]
-COUNT = Command(range=RangeRequest(key=b"a", range_end=b"z", count_only=True))
-GETS = Command(gets={"keys": [b"z", b"a", b"m", b"none"], "any_shards": True})
+COUNT = Command(range=RangeRequest(key=b"a", range_end=b"z", count_only=True, without_count=True))
 
 
 class Scattered:
@@ -93,7 +91,7 @@ async def test_a_part_that_is_rejected_as_overloaded_is_retried_for_a_limited_ti
     assert len(sent_at) > 2
 
 
-@pytest.mark.parametrize("command", [COUNT, GETS, Command(leases={}), Command(locks={}), register(7)])
+@pytest.mark.parametrize("command", [COUNT, Command(leases={}), Command(locks={}), register(7)])
 def test_cancelling_a_call_withdraws_its_parts(command: Command) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
@@ -148,48 +146,7 @@ def three_shards(clock: VirtualClock, value: bytes = b"v") -> SteppedNode:
 
 
 @virtual_time
-async def test_gets_of_several_shards_have_one_reply_with_the_header_of_the_first_key(clock: VirtualClock) -> None:
-    replies = three_shards(clock).submit(GETS)
-    await clock.sleep(1.0)
-    (page,) = (reply.range for reply in replies)
-    assert (sorted(kv.key for kv in page.kvs), page.count, page.more) == ([b"a", b"m", b"z"], 4, False)
-    assert page.header.shard == 3
-
-
-OBSTACLES = {
-    "absent": lambda groups: groups.pop(2),
-    "silent": lambda groups: setattr(groups[2], "submit", lambda call: None),
-    "claimed": lambda groups: groups[2].machine.staging.claims.add(b"somebody", [of_key(b"m", writes=True)]),
-}
-
-
-@pytest.mark.parametrize("obstacle", OBSTACLES)
-def test_gets_are_rejected_soon_if_one_shard_cannot_reply(obstacle: str) -> None:
-    @virtual_time
-    async def check(clock: VirtualClock) -> None:
-        node = three_shards(clock)
-        OBSTACLES[obstacle](node.groups)
-        replies = node.submit(GETS)
-        await clock.sleep(1.1 * SLOW_SHARD_S)
-        (reply,) = replies
-        assert (reply.error.detail.reason, reply.error.detail.surely_not_done) == (Reason.INVALID, True)
-        assert not any(kind == "get" for kind, _ in +node.gateway.tally.operations), "the retries are counted instead"
-
-    check()
-
-
-@virtual_time
-async def test_gets_whose_values_do_not_fit_in_one_reply_are_rejected(clock: VirtualClock) -> None:
-    scattered = Scattered(clock, GETS, serve=lambda part: part.respond(Reply(range={"kvs": [{"value": bytes(600)}]})))
-    await turns()
-    assert [reply.error.detail.reason for reply in scattered.replies] == [Reason.INVALID]
-
-
-@virtual_time
-async def test_gets_wait_for_shards_that_are_all_equally_slow(clock: VirtualClock) -> None:
-    scattered = Scattered(clock, GETS)
-    await clock.sleep(3 * SLOW_SHARD_S)
-    for part in scattered.parts:
-        part.respond(Reply(range={}))
-    await turns()
-    assert [reply.range.count for reply in scattered.replies] == [4]
+async def test_gets_of_several_shards_are_rejected(clock: VirtualClock) -> None:
+    (reply,) = three_shards(clock).submit(Command(gets={"keys": [b"z", b"a"], "any_shards": True}))
+    assert (reply.error.detail.reason, reply.error.detail.surely_not_done) == (Reason.INVALID, True)
+    assert "send a separate request for each shard" in reply.error.message

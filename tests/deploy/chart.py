@@ -14,8 +14,8 @@ from scripts.manifests import CHART
 from tests.deploy.worker import Manifest
 from tests.e2e.harness import tool
 
-CHART_0_5 = Path(__file__).with_name("ostraka-0.5.0.tgz")
-"""The output of `helm package` for the chart of release 0.5."""
+PREVIOUS_CHART = Path(__file__).with_name("previous") / "chart.tgz"
+"""The output of `helm package` for the chart of the previous release."""
 README = (CHART.parent / "README.md").read_text()
 
 

@@ -60,16 +60,15 @@ class Running:
 
 
 @contextmanager
-def serving(nodes: Sequence[Node], client: Container, form: str = "") -> Iterator[Running]:
+def serving(nodes: Sequence[Node], client: Container, form: str) -> Iterator[Running]:
     """Start a cluster, and yield it once it has stored the key `greeting` from `client`. Stop it afterwards.
 
-    `form` has the shell commands with which `client` forms the cluster, if the nodes wait for that.
+    `form` has the shell commands with which `client` forms the cluster.
     """
     with ExitStack() as stack:
         running = Running(stack)
         running.start(*nodes)
-        if form:
-            client.output("sh", "-euc", form)
+        client.output("sh", "-euc", form)
         running.until_ready()
         client.output("ostraka", "put", "greeting", "hello")
         assert client.output("ostraka", "get", "greeting") == "hello\n"

@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from ostraka.cli.certificate_authority import Authority
+from ostraka._cli.certificate_authority import Authority
 from tests.deploy.container import Container
 from tests.deploy.hosts import Host
 from tests.deploy.image import Image
@@ -17,7 +17,8 @@ from tests.deploy.worker import Manifest, NotFound, Worker
 from tests.repo.sources import ROOT
 
 DIRECTORY = ROOT / "deploy" / "kubernetes"
-RELEASE_0_4 = Path(__file__).with_name("manifests-0.4.yaml")
+BACKUP_VOLUME = "backup-volume.yaml"
+PREVIOUS_MANIFESTS = Path(__file__).with_name("previous") / "manifests.yaml"
 IMMUTABLE = {
     "StatefulSet": ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates"),
     "Deployment": ("selector",),
@@ -27,15 +28,18 @@ IMMUTABLE = {
 
 
 def manifests(*components: str) -> list[Manifest]:
-    """Return every manifest that `kubectl apply --kustomize` would apply with the given Kustomize components."""
-    objects = [
-        each for name in kustomization()["resources"] for each in yaml.safe_load_all((DIRECTORY / name).read_text())
-    ]
+    """Return every manifest that the README applies, with the given Kustomize components."""
+    objects = objects_in(BACKUP_VOLUME, *kustomization()["resources"])
     for component in components:
         for patch in yaml.safe_load((DIRECTORY / component / "kustomization.yaml").read_text())["patches"]:
             for operation in yaml.safe_load(patch["patch"]):
                 _append(find(objects, **patch["target"]), operation)
     return objects
+
+
+def objects_in(*files: str) -> list[Manifest]:
+    """Return the manifests in some files of the directory."""
+    return [each for name in files for each in yaml.safe_load_all((DIRECTORY / name).read_text())]
 
 
 def kustomization() -> Manifest:

@@ -31,7 +31,6 @@ GIVEN = {
     "advertise_replica": "db1:7501",
     "listen_http": "0.0.0.0:9401",
     "advertise_http": "db1:9401",
-    "require_tls": True,
     "tls.cert": "/etc/ostraka/n1.crt",
     "tls.key": "/etc/ostraka/n1.key",
     "tls.ca": "/etc/ostraka/ca.crt",

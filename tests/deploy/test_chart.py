@@ -20,7 +20,7 @@ import yaml
 from ostraka_server.config import Config
 from scripts import manifests
 from tests.deploy import kubernetes
-from tests.deploy.chart import CHART, CHART_0_5, Rejected, documented_values, render
+from tests.deploy.chart import CHART, PREVIOUS_CHART, Rejected, documented_values, render
 from tests.deploy.kubernetes import Manifest, find
 from tests.e2e.harness import tool
 from tests.e2e.tools.prometheus import OFFERED
@@ -73,7 +73,8 @@ def test_the_chart_has_current_copies_and_no_symbolic_links() -> None:
 def test_the_plain_manifests_are_up_to_date() -> None:
     generated = manifests.generate(tool("helm"))
     assert {path: path.read_text() for path in generated} == generated, "run `python -m scripts.manifests`"
-    assert {path.name for path in generated} == {*kubernetes.kustomization()["resources"], "kustomization.yaml"}
+    applied = {*kubernetes.kustomization()["resources"], "kustomization.yaml", kubernetes.BACKUP_VOLUME}
+    assert {path.name for path in generated} == applied
 
 
 @pytest.mark.long
@@ -149,6 +150,17 @@ def test_the_monitoring_objects_match_the_files_for_prometheus() -> None:
     assert find(objects, "PrometheusRule", "ostraka")["spec"] == rules
     assert find(objects, "PodMonitor", "ostraka")["spec"] == monitor["spec"]
     assert find(objects, "PodMonitor", "ostraka")["metadata"]["labels"]["release"] == "prometheus"
+
+
+@pytest.mark.long
+def test_the_pod_monitor_presents_the_certificate_of_its_user() -> None:
+    users = [{"name": "prometheus", "grants": [{"permissions": ["monitor"]}]}]
+    monitoring = {"podMonitor": True, "user": "prometheus"}
+    objects = render(access={"users": users}, monitoring=monitoring, tls={"source": "cert-manager"})
+    secret = find(objects, "Certificate", "ostraka-prometheus")["spec"]["secretName"]
+    (endpoint,) = find(objects, "PodMonitor", "ostraka")["spec"]["podMetricsEndpoints"]
+    assert endpoint["tlsConfig"]["cert"] == {"secret": {"name": secret, "key": "tls.crt"}}
+    assert endpoint["tlsConfig"]["keySecret"] == {"name": secret, "key": "tls.key"}
 
 
 @pytest.mark.long
@@ -260,14 +272,14 @@ def test_an_existing_issuer_signs_only_the_certificate_of_the_nodes() -> None:
 
 
 @pytest.mark.long
-def test_the_values_of_0_5_configure_the_same_nodes_and_uploads(tmp_path: Path) -> None:
+def test_the_previous_values_configure_the_same_nodes_and_uploads(tmp_path: Path) -> None:
     """The old defaults replace the new ones, as with `helm upgrade --reuse-values`."""
     chart = shutil.copytree(CHART, tmp_path / "chart")
-    (chart / "values.yaml").write_bytes(subprocess.check_output([tool("helm"), "show", "values", CHART_0_5]))
+    (chart / "values.yaml").write_bytes(subprocess.check_output([tool("helm"), "show", "values", PREVIOUS_CHART]))
     values = EVERYTHING | documented_values("Upload to S3") | {"settings": {"history_age_ms": "6h", "timeout": 30}}
     values["image"] = {"repository": "ostraka", "tag": yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"]}
 
-    before = render(chart=CHART_0_5, **values)
+    before = render(chart=PREVIOUS_CHART, **values)
     after = render(chart=chart, **values)
     assert kubernetes.immutable_fields(before) == kubernetes.immutable_fields(after)
     old, new = (find(each, "StatefulSet", "ostraka")["spec"] for each in (before, after))
@@ -298,6 +310,7 @@ def users(*names: str, **grant: object) -> dict[str, object]:
         (users("shop"), "permissions"),
         (users("node", prefix=""), "give the user node another name"),
         (users("shop", "shop", prefix=""), "a name appears twice"),
+        ({"monitoring": {"user": "admin"}}, "admin is not in access.users"),
     ],
 )
 def test_harmful_values_are_rejected(values: dict[str, object], message: str) -> None:

@@ -16,9 +16,8 @@ from typing import Any
 import pytest
 
 from ostraka import Client
-from ostraka.errors import NotUpgraded
 from ostraka.testing import Cluster
-from ostraka.v1.access_pb2 import ADMIN, BACKUP
+from ostraka.v1.access_pb2 import BACKUP
 from ostraka_server.config import ConfigError
 from scripts.manifests import CHART
 from tests.deploy import kubernetes
@@ -158,26 +157,6 @@ def grants(client: Client) -> dict[str, set[tuple[bytes, bytes]]]:
 
 def role(client, name: str):
     return next(each for each in client.access.policy().roles if each.name == name)
-
-
-@pytest.mark.long
-def test_backups_run_as_an_admin_until_the_cluster_has_the_permission_backup(jobs, monkeypatch) -> None:
-    with Cluster(1) as cluster:
-        client = cluster.client(timeout=60)
-        change = type(client.access).change
-
-        def change_as_0_4(access, *changes):
-            if any(grant.permission == BACKUP for each in changes for grant in each.grant.grants):
-                raise NotUpgraded("the permission backup needs release 0.5")
-            return change(access, *changes)
-
-        with monkeypatch.context() as patch:
-            patch.setattr(type(client.access), "change", change_as_0_4)
-            jobs.policy.apply_access(client, "audit", [])
-        assert [each.permission for each in role(client, "chart-backup").grants] == [ADMIN]
-
-        jobs.policy.apply_access(client, "audit", [])
-        assert [each.permission for each in role(client, "chart-backup").grants] == [BACKUP]
 
 
 def reader(name: str, *prefixes: str) -> dict[str, Any]:

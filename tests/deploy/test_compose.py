@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -30,7 +31,8 @@ def test_the_services_form_a_monitored_cluster_that_survives_a_lost_volume(image
         project = compose.Project(image, tmp_path, dict(zip(SERVICES, hosts, strict=True)))
         project.container("certs").output(*project.command("certs"))
         nodes = [_node(project, name) for name in NODES]
-        with serving(nodes, client=project.container("n1")) as running:
+        documented = re.findall(r"compose\.yaml exec n1 (.*)", (compose.FILE.parent / "README.md").read_text())
+        with serving(nodes, project.container("n1"), "\n".join(documented)) as running:
             running.kill(nodes[1])
             shutil.rmtree(tmp_path / "n2")
             running.start(_node(project, "n2"))

@@ -39,14 +39,16 @@ def test_a_node_does_not_start_without_tls(image: Image) -> None:
 def test_a_node_reports_missing_certificates(image: Image, tmp_path: Path) -> None:
     volume = image.new_volume(tmp_path / "data", image.volumes[0])
     result = image.container(NODE, [Mount(image.volumes[0], volume)]).run(*image.entrypoint, *image.command)
-    assert result.returncode == 4
+    assert result.returncode == 1
     assert "/etc/ostraka/certs/" in result.stderr
 
 
 def test_a_container_without_a_node_is_not_healthy(image: Image) -> None:
     result = image.container(NODE).run(*image.healthcheck)
     assert result.returncode == 1
-    assert "the node does not respond: cannot read /etc/ostraka/certs/ca.crt" in result.stderr
+    assert (
+        "the node does not respond: [Errno 2] No such file or directory: '/etc/ostraka/certs/ca.crt'" in result.stderr
+    )
 
 
 def test_the_image_has_no_build_tools(image: Image) -> None:

@@ -41,8 +41,8 @@ def test_a_manifest_is_valid(manifest: kubernetes.Manifest) -> None:
     kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
 
 
-def test_the_manifests_keep_the_objects_and_the_identities_of_release_0_4() -> None:
-    old = list(yaml.safe_load_all(kubernetes.RELEASE_0_4.read_text()))
+def test_the_manifests_keep_the_objects_and_the_identities_of_the_previous_release() -> None:
+    old = list(yaml.safe_load_all(kubernetes.PREVIOUS_MANIFESTS.read_text()))
     new = kubernetes.manifests()
     assert kubernetes.immutable_fields(new) == kubernetes.immutable_fields(old)
     for each in old:
@@ -56,7 +56,17 @@ def test_the_manifests_keep_the_objects_and_the_identities_of_release_0_4() -> N
 
 def test_every_file_is_applied() -> None:
     files = {path.name for path in kubernetes.DIRECTORY.glob("*.y*ml")}
-    assert files == {*kubernetes.kustomization()["resources"], "kustomization.yaml"}
+    assert files == {*kubernetes.kustomization()["resources"], "kustomization.yaml", kubernetes.BACKUP_VOLUME}
+    assert f"apply --filename deploy/kubernetes/{kubernetes.BACKUP_VOLUME}" in README
+
+
+def test_deleting_the_kustomization_deletes_no_volume() -> None:
+    deleted = kubernetes.objects_in(*kubernetes.kustomization()["resources"])
+    assert not {each["kind"] for each in deleted} & {"PersistentVolumeClaim", "Namespace"}
+    retention = kubernetes.find(deleted, "StatefulSet", "ostraka")["spec"].get(
+        "persistentVolumeClaimRetentionPolicy", {}
+    )
+    assert retention.get("whenDeleted", "Retain") == "Retain"
 
 
 @pytest.mark.long

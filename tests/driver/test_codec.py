@@ -63,7 +63,7 @@ def test_every_message_survives_a_round_trip(kind: type) -> None:
 
 def test_every_body_on_the_wire_has_a_message() -> None:
     bodies = {field.name for field in wire.Message.DESCRIPTOR.oneofs_by_name["body"].fields}
-    assert bodies == codec._DECODERS.keys() | {"beats", "errand", "errand_done"}  # See `peers/legacy.py`.
+    assert bodies == codec._DECODERS.keys() | {"beats"}
     assert set(KINDS) == codec._ENCODERS.keys() | {m.Accept}
 
 
@@ -120,15 +120,20 @@ def test_damaged_bytes_are_a_message_or_malformed(message: ReplicaMessage, data:
         assert isinstance(decoded, KINDS)
 
 
-def test_batched_acknowledgements_of_an_older_release_do_not_say_whether_it_is_syncing() -> None:
+def test_batched_acknowledgements_say_whether_their_sender_is_syncing() -> None:
     beats = [(group, m.HeartbeatAck(Ballot(1, 1, 6), 1, 1, is_syncing=group == 2)) for group in (1, 2)]
     batch = wire.Message.FromString(codec.encode_beats(5, 6, beats))
     assert [ack.is_syncing for *_, ack in codec.decode_all(batch.SerializeToString())] == [False, True]
-    batch.beats.ClearField("is_syncing")
-    assert [ack.is_syncing for *_, ack in codec.decode_all(batch.SerializeToString())] == [None, None]
 
 
 def test_acknowledgements_report_orphans_alone_and_in_a_batch() -> None:
     beats = [(group, m.HeartbeatAck(Ballot(1, 1, 6), 1, 1, last_orphan=slot)) for group, slot in ((1, 0), (2, 7))]
     assert [(group, ack) for group, *_, ack in codec.decode_all(codec.encode_beats(5, 6, beats))] == beats
     assert [codec.decode(codec.encode(group, 5, 6, ack))[-1].last_orphan for group, ack in beats] == [0, 7]
+
+
+def test_the_fields_whose_absence_marks_an_old_node_for_release_0_9_are_sent() -> None:
+    ballot = Ballot(1, 1, 6)
+    ack = wire.Message.FromString(codec.encode(1, 5, 6, m.HeartbeatAck(ballot, 1, 1, is_syncing=False)))
+    fetch = wire.Message.FromString(codec.encode(1, 5, 6, m.Fetch(ballot, 1)))
+    assert ack.heartbeat_ack.HasField("is_syncing") and fetch.fetch.is_pipelined

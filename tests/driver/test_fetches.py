@@ -16,19 +16,14 @@ def new_stream():
     return FetchStream(lambda first, _: [Entry(first + n, Ballot(1, 1, 1), PAYLOAD) for n in (0, 1)], arrival_s=1.0)
 
 
-def fetch(stream, first, *, now=0.0, queued_at=-inf, epoch=1, is_pipelined=True):
-    request = ServeDecided(2, Ballot(epoch, 1, 1), first, 12, is_pipelined)
+def fetch(stream, first, *, now=0.0, queued_at=-inf, epoch=1):
+    request = ServeDecided(2, Ballot(epoch, 1, 1), first, 12)
     return [batch.first for batch in stream.respond(request, now, queued_at)]
 
 
 def test_each_fetch_refills_the_window():
     stream = new_stream()
     assert [fetch(stream, first) for first in (1, 3, 5, 7)] == [[1, 3, 5], [7, 9], [11], []]
-
-
-def test_an_older_release_gets_one_batch_at_a_time():
-    stream = new_stream()
-    assert [fetch(stream, first, is_pipelined=False) for first in (1, 3)] == [[1], [3]]
 
 
 def test_batches_are_repeated_only_after_they_had_time_to_arrive():

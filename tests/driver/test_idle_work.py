@@ -7,7 +7,7 @@ import pytest
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.driver import codec
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.paxos import messages as m
 from ostraka_server.values import Entry
 from ostraka_server.wire.entry_pb2 import Entry as Payload
@@ -39,12 +39,12 @@ async def play(idle, seconds):
     return [Payload.FromString(each.payload) for each in accepted if each.payload]
 
 
-async def leading(clock, level=Level.QUOTAS):
-    """Return three idle leaders, and the first of them, which is at this feature level and has had a write."""
+async def leading(clock):
+    """Return three idle leaders, and the first of them, which has had a write."""
     idle = IdleGroups(clock)
     await idle.lead()
     group = idle.rig.group
-    assert group.proposer.raise_level(level)
+    assert group.proposer.raise_level(HIGHEST)
     await play(idle, 0.1)
     group.submit(RecordedCall(put(), deadline=1e9))
     await play(idle, 0.1)
@@ -84,7 +84,7 @@ async def test_a_leader_serves_long_polls_as_soon_as_it_has_the_feature_level_of
     idle = IdleGroups(clock)
     await idle.lead()
     group = idle.rig.group
-    assert group.proposer.raise_level(Level.LEASES)
+    assert group.proposer.raise_level(HIGHEST)
     await play(idle, 0.1)
 
     poll = RecordedCall(Command(locks={"name": b"lock", "after_revision": 1}), deadline=1e9)
@@ -179,7 +179,7 @@ def test_a_leader_does_not_wait_for_a_slot_that_it_proposed_under_an_earlier_bal
     script = Script()
     script.lead()
     group = script.group
-    group.proposer.raise_level(Level.LEASES)
+    group.proposer.raise_level(HIGHEST)
     script.accept()
     group.submit(RecordedCall(GRANT, deadline=1e9))
     script.accept()

@@ -1,11 +1,10 @@
-"""The ReadIndex messages of many groups share frames, and quorum reads of older nodes are declined promptly."""
+"""The ReadIndex messages of many groups share frames."""
 
 from __future__ import annotations
 
 from ostraka_server.driver import codec
 from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
-from ostraka_server.wire import replica_pb2 as wire
 from tests.rigs.clocks import turns, virtual_time
 from tests.shard.calls import RecordedCall, get
 from tests.shard.driver_rig import LEADER, DriverRig
@@ -45,17 +44,4 @@ async def test_a_lost_request_is_repeated_on_an_idle_node(clock):
     rig.group.submit(RecordedCall(get()))
     await clock.sleep(2.1 * rig.group.replica.config.heartbeat_s)
     assert [codec.decode(data)[-1].nonce for _, (data,) in frames] == [FIRST_NONCE, FIRST_NONCE + 1]
-    await rig.stop()
-
-
-@virtual_time
-async def test_a_quorum_read_of_an_older_node_immediately_gets_a_response_without_groups(clock):
-    """A node of level 9 then uses ReadIndex for all groups. Without a response, it would first wait for 50 ms."""
-    rig, frames = await following(clock)
-    ballot, body = wire.Ballot(epoch=1, round=5, replica=2), wire.AskHighest(nonce=42, groups=GROUPS)
-    request = wire.Message(group=1, sender=3, receiver=1, ballot=ballot, ask_highest=body)
-    rig.driver.receive(peer(3), [request.SerializeToString()])
-    ((node, (data,)),) = frames
-    response = wire.Message(group=1, sender=1, receiver=3, ballot=ballot, highest=wire.Highest(nonce=42))
-    assert (node, wire.Message.FromString(data)) == ("n3", response)
     await rig.stop()

@@ -33,10 +33,9 @@ from tests.e2e.scenarios.splits import splits_and_kills
 from tests.e2e.scenarios.stop import stops_and_transfers
 from tests.e2e.scenarios.traced import traced_writes
 from tests.e2e.scenarios.txns import die_between_steps
-from tests.e2e.scenarios.upgrade import every_release_rolls, rolls
+from tests.e2e.scenarios.upgrade import rolls
 from tests.e2e.scenarios.watch_faults import follow_through_faults
 from tests.e2e.scenarios.watch_sizes import large_delete, many_watchers, on_new_cluster, stopped_consumers
-from tests.upgrade import releases
 
 SEED = random.getrandbits(32)
 
@@ -55,8 +54,7 @@ PARTS = {
     "level-off": partial(levels_off, steps=90, clients=16),
     "overload": partial(survives_overload, seconds=60),
     "competitors": partial(verifies_despite_competitors, seconds=180),
-    "upgrade": partial(rolls, old_level=releases.RELEASED[-1], rounds=3, callers=100),
-    "upgrade-all": partial(every_release_rolls),
+    "upgrade": partial(rolls, rounds=3, callers=100),
     "replace-nodes": partial(replace_every_node, rounds=5, callers=100),
     "grow-shrink": partial(grow_and_shrink, rounds=3, callers=100),
     "splits": partial(splits_and_kills, callers=100, seconds=240, seed=SEED),

@@ -16,18 +16,19 @@ import shutil
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from time import perf_counter
 from typing import Any
 
 import pytest
 
-from ostraka._devcluster.launcher import Launcher
-from ostraka._devcluster.plan import Node, node_toml, plan_on, port_offsets
-from ostraka._devcluster.ports import HOST, reserved
+from ostraka._protocol.health.reports import INIT_COMMAND
 from ostraka.aio import Client
 from ostraka.errors import ConnectionLost, DeadlineExceeded, OstrakaError
+from ostraka.testing._devcluster.launcher import Launcher
+from ostraka.testing._devcluster.plan import Node, node_toml, plan_on, port_offsets
+from ostraka.testing._devcluster.ports import HOST, reserved
 from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
 from tests import tiers
 from tests.e2e.member import Member, Wrapper
@@ -61,6 +62,16 @@ async def until(holds: Callable[[], Awaitable[bool]], what: str, seconds: float 
         pause_s = min(1.5 * pause_s, POLL_SECONDS_MAX)
 
 
+async def form_if_new(client: Client, endpoints: Sequence[str]) -> None:
+    """Make one attempt of `ostraka init`, if the nodes at all `endpoints` wait for it."""
+    with suppress(OstrakaError):
+        for endpoint in endpoints:
+            status = await client.status(endpoint, timeout=1.0)
+            if not any(INIT_COMMAND in reason for reason in status.unready_reasons):
+                return
+        await client.init_cluster(timeout=5.0)
+
+
 async def connection_error(client: Client) -> str:
     """Return the message of the ConnectionLost error with which a client's requests fail.
 
@@ -89,6 +100,7 @@ class Cluster:
         self._settings = settings
         self._certs = certs
         self._etcd = etcd
+        self._has_been_ready = False
         self._launcher = Launcher()
         self._reserved_ports = ExitStack()
 
@@ -152,6 +164,16 @@ class Cluster:
         for member in self:
             member.start()
 
+    def form(self) -> None:
+        """Start every node of a new cluster, and wait until it is ready."""
+
+        async def until_ready() -> None:
+            async with self.client() as client:
+                await self.until_ready(client)
+
+        self.start()
+        asyncio.run(until_ready())
+
     def kill(self) -> None:
         """Send SIGKILL to all nodes before waiting for any, so that no node sees another one die."""
         for member in self:
@@ -175,15 +197,21 @@ class Cluster:
         return Client(self.endpoints, timeout=timeout, ca=self.ca, **options)
 
     async def until_ready(self, client: Client) -> None:
-        """Wait until every node is ready and all agree on the leader. Raises AssertionError on an exit or timeout."""
+        """Wait until every node is ready and all agree on the leader. Raises AssertionError on an exit or timeout.
+
+        The first call also forms the cluster, if its nodes wait for that.
+        """
 
         async def agreed() -> bool:
             for member in self:
                 assert not member.has_exited, f"{member.name} ended with exit code {member.wait()}"
+            if not self._has_been_ready:
+                await form_if_new(client, self.endpoints)
             leaders = {await self._leader_seen_by(member, client) for member in self}
             return len(leaders) == 1 and None not in leaders
 
         await until(agreed, "all nodes ready, with one leader")
+        self._has_been_ready = True
 
     async def leader(self, client: Client) -> Member:
         """Return the node that reports itself as leader of the data group. Raises AssertionError on a timeout."""

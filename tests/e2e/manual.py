@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from ostraka.cli.manual import Manual
+from ostraka._cli.manual import Manual
 
 
 def blocks(page: str, language: str) -> list[str]:

@@ -11,9 +11,9 @@ import urllib.request
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from ostraka._devcluster.launcher import Launcher, log_tail
-from ostraka._devcluster.plan import Node
-from ostraka._devcluster.ports import HOST
+from ostraka.testing._devcluster.launcher import Launcher, log_tail
+from ostraka.testing._devcluster.plan import Node
+from ostraka.testing._devcluster.ports import HOST
 
 WHEELS = Path(__file__).parents[2] / ".venv" / "wheels"
 """`make tools` downloads the pinned packages into this directory."""

@@ -121,6 +121,7 @@ def activated(checkout: Path) -> dict[str, str]:
 def _check_settings(text: str) -> None:
     """Validate a TOML block as a node's configuration, adding the required settings that the block omits."""
     required = {"cluster": "c", "node": "n1", "data_dir": "d", "members": "n1=127.0.0.1:7501/127.0.0.1:7401"}
+    required["require_tls"] = "false"  # The guides set up TLS in blocks of their own.
     missing = {key: value for key, value in required.items() if key not in tomllib.loads(text)}
     with TemporaryDirectory() as directory:
         file = Path(directory, "node.toml")

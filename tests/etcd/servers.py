@@ -14,7 +14,7 @@ from typing import TypeVar
 import grpc
 
 from ostraka import Client
-from ostraka._devcluster.ports import HOST, reserved
+from ostraka.testing._devcluster.ports import HOST, reserved
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.foreground import START_SECONDS_MAX, endpoints, in_foreground

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._migration.connection import Etcd, Login, SourceError
-from ostraka._migration.source import Source
-from ostraka._shared.tokens import Secret
-from ostraka.clock import BootClock
-from ostraka.transport.grpc import GrpcTransport
+from ostraka._cli.etcd_import.connection import Etcd, Login, SourceError
+from ostraka._cli.etcd_import.source import Source
+from ostraka._protocol.tokens import Secret
+from ostraka._transport.grpc import GrpcTransport
+from ostraka._util.clock import BootClock
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.e2e.commands import output
 from tests.e2e.harness import tool

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from ostraka import Client
-from ostraka._devcluster.ports import reserved
+from ostraka.testing._devcluster.ports import reserved
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.harness import tool

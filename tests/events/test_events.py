@@ -9,15 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._client.events import read_events
-from ostraka.errors import NotUpgraded, PermissionDenied
+from ostraka._aio.methods.events import read_events
+from ostraka._protocol.releases import release_of_level
+from ostraka.errors import PermissionDenied
 from ostraka.v1.access_pb2 import MONITOR, AccessGrant
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka_server.config import History, Placement
 from ostraka_server.events import writer
-from ostraka_server.events.log import HEAD_KEY, IDS_PER_RECOVERY
+from ostraka_server.events.log import IDS_PER_RECOVERY
 from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.gateway.system_store import SystemStore
+from ostraka_server.levels import HIGHEST
 from ostraka_server.machine.mvcc.stepwise import finish
 from tests.simulation.stack.helpers.access_setup import new_user, token_of, turn_on
 from tests.simulation.stack.helpers.backups import create, restore_into, write_backup
@@ -270,21 +271,17 @@ def test_only_admins_see_users_and_the_policy_and_nobody_sees_a_token() -> None:
 
 
 @pytest.mark.deep
-def test_nothing_is_written_until_the_upgrade_is_finished() -> None:
+def test_the_end_of_an_upgrade_is_recorded() -> None:
     async def scenario(cluster: Cluster) -> None:
         for host in cluster.nodes:
             await replace(cluster, host)
         await cluster.sleep(RECORDED_S)
-        client = cluster.client()
-        with pytest.raises(NotUpgraded):
-            await client.events()
-        assert not any(
-            (row := SystemStore(each).get(HEAD_KEY)) and row.version for each in cluster.groups(SYSTEM_GROUP)
-        )
-        await client.finish_upgrade()
+
+        await cluster.client().finish_upgrade()
         events = await Reader(cluster).news()
-        assert nodes_of(events, "node_stopped") == ["n1", "n2", "n3"]
         assert [each.message for each in of_kind(events, "change_requested")] == ["Request to finish the upgrade."]
+        (upgraded,) = of_kind(events, "cluster_upgraded")
+        assert upgraded.message == f"The upgrade to {release_of_level(HIGHEST)} is finished."
 
     from_older_releases(scenario)
 

@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 from unittest.mock import patch
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka_server.flow.budget import IterationBudget
 
 

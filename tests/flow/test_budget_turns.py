@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka_server.api.grpc.builtin.rpc import MESSAGE_COST
 from ostraka_server.api.grpc.builtin.server import ITERATION_COST_MAX
 from ostraka_server.flow.budget import TURN_COST_MAX, IterationBudget

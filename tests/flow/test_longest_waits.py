@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from ostraka._calls.batcher import HOLD_S, HOLD_SHARE
+from ostraka._core.calls.batcher import HOLD_S, HOLD_SHARE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import PutRequest
 from ostraka_server.api.v1.command_services import KvService

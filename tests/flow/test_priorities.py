@@ -6,7 +6,7 @@ from unittest.mock import PropertyMock, patch
 import pytest
 from google.protobuf import descriptor_pool
 
-from ostraka.transport import connection
+from ostraka._transport import connection
 from ostraka.v1.access_pb2 import UserLimits
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.access.rate_limits import UserUsage, may_be_upkeep
@@ -55,6 +55,8 @@ ROWS = {
     # A waiter has nothing to lose but its place. A long poll is not paced, because it takes no capacity.
     "wait": passes("rate_limit", "pacer"),
     "changes reserve": passes("pacer"),
+    # Like every call that the node scatters, it is not paced as a whole.
+    "snapshot": passes("pacer"),
     # These need no flush, but keep nothing alive.
     "grant create_lease acquire proclaim register close": passes("pacer", "leader"),
     # Data gains nothing from an urgent member. The transports leave that decision to the gateway.
@@ -65,7 +67,7 @@ ROWS = {
     "age_leases lease_keys locks token_floor hold describe_shard export_leases "
     "restore_state restore_begin restore_import restore_finish restore_cancel restore_reset": {},
     # Clients may not send these. Between nodes, they bypass the gateway's limits (`Gateway.serve`).
-    "stage commit forget": {},
+    "stage commit forget cut": {},
     # These release the claims of a transaction.
     "resolve outcome": passes("pacer", "leader"),
 }
@@ -207,8 +209,9 @@ async def test_coordination_has_a_bounded_window_and_does_not_displace_data(cloc
 @virtual_time
 async def test_the_unread_replies_to_urgent_calls_are_bounded(clock):
     stream = await with_unread_reply(clock)
+    invalid = Command(renew={"key": b"k"})  # It is rejected immediately.
     with patch.object(exchange, "OVERTAKING_BYTES_MAX", 1):
-        await stream.send(RENEW, RENEW, RENEW, first_id=2)  # The shard's feature level rejects each immediately.
+        await stream.send(invalid, invalid, invalid, first_id=2)
         assert stream.unsent.delayed[Delay.STREAM] == 2
 
         stream.reads.set()

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 from google.protobuf.message import DecodeError
 
-from ostraka._shared import tokens
-from ostraka._shared.priorities import contains_urgent
+from ostraka._protocol import tokens
+from ostraka._protocol.priorities import contains_urgent
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, READ, ChangePolicyRequest, ExplainRequest, ExplainResponse
 from ostraka.v1.common_pb2 import INVALID, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -80,11 +80,11 @@ def decoders() -> list[Decoder]:
             [rows[HEAD_KEY]], (ChangeError,), PolicyHead, share=1,
         ),
         Decoder(
-            "command over a rate limit", ("ostraka._shared.priorities:contains",), may_be_upkeep,
+            "command over a rate limit", ("ostraka._protocol.priorities:contains",), may_be_upkeep,
             [Command(renew={"leases": [1]}).SerializeToString()], shape=Command, share=1,
         ),
         Decoder(
-            "command at an overloaded node", ("ostraka._shared.priorities:contains",), contains_urgent,
+            "command at an overloaded node", ("ostraka._protocol.priorities:contains",), contains_urgent,
             [Command(renew={"leases": [1]}).SerializeToString()], shape=Command, share=1,
         ),
         Decoder(

@@ -13,8 +13,8 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 from grpc_reflection.v1alpha import reflection_pb2
 
-from ostraka.clock import BootClock, next_turn
-from ostraka.transport import frames_pb2 as frames
+from ostraka._transport import frames_pb2 as frames
+from ostraka._util.clock import BootClock, next_turn
 from ostraka.v1 import cluster_pb2, kv_pb2, session_pb2
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
@@ -34,6 +34,7 @@ from ostraka_server.calls.errors import overloaded
 from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import PARKED_RETRY_S
+from ostraka_server.levels import HIGHEST
 from ostraka_server.machine.mvcc.stepwise import finish
 from tests.api.http.client import respond
 from tests.api.loads import SteadyLoad
@@ -54,7 +55,7 @@ EXPECTED_REASONS = (
     Reason.NO_SUCH_LEASE,
     Reason.FENCED,
 )
-LIMITS = Limits(calls_in_flight_max=30, calls_per_stream_max=20)
+LIMITS = Limits(calls_in_flight_max=30, calls_per_stream_max=20, timeout_ms_max=10_000)
 
 
 def decoders(traffic: Traffic) -> list[Decoder]:
@@ -124,11 +125,15 @@ class _GatewayRig(Node):
 
     def __init__(self, clock: VirtualClock | ManualClock) -> None:
         super().__init__(clock, LIMITS)
-        self.data = Script(new_group(members=1, now=lambda: self.data.now))
+        self.data = Script(new_group(members=1, now=lambda: self.data.now, clock=clock))
         self.open_gateway(hosting({0: new_group(members=1, number=0), 1: self.data.group}))
         self.data.now = self.data.group.deadline
         self.settle()
         assert self.data.group.replica.serving
+
+        # A node's `Upgrade` does this for a new shard, which would otherwise ask the caller to retry most commands.
+        self.data.group.proposer.raise_level(HIGHEST)
+        self.settle()
 
     def settle(self) -> None:
         """Run iterations until the group is idle."""

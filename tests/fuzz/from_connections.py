@@ -30,7 +30,7 @@ from grpc import StatusCode
 from hpack import Decoder as HeaderDecoder
 from hpack import Encoder, HPACKError
 
-from ostraka.clock import interruptible
+from ostraka._util.clock import interruptible
 from ostraka_server.api.grpc.builtin.connection import INPUT_BYTES_MAX, GrpcConnection
 from ostraka_server.api.grpc.builtin.rpc import Rpc
 from ostraka_server.api.grpc.builtin.wire import metadata_of

@@ -10,15 +10,16 @@ from pathlib import Path
 from random import Random
 
 from ostraka import checking
-from ostraka._devcluster.plan import Node, node_toml, nodes_in, write_cluster_json
-from ostraka._verify.checks import check_saved
-from ostraka._verify.history import Change, Circumstances, LockCall, Round, dump
+from ostraka._cli.formats.reader import read_records
+from ostraka._cli.formats.records import BadFile, BadRecord, encode_record
+from ostraka._cli.verify.checks import check_saved
+from ostraka._cli.verify.history import Change, Circumstances, LockCall, Round, dump
+from ostraka._protocol.position import Position
+from ostraka._util.parsing.decoding import NotText
 from ostraka.checking import dump_operations
-from ostraka.checking.jsonl import load_operations
+from ostraka.checking._jsonl import load_operations
 from ostraka.checking.transactions import ReadValue, Transaction, Write
-from ostraka.cli.formats.reader import read_records
-from ostraka.cli.formats.records import BadFile, BadRecord, encode_record
-from ostraka.position import Position
+from ostraka.testing._devcluster.plan import Node, node_toml, nodes_in, write_cluster_json
 from ostraka.v1.common_pb2 import INVALID
 from ostraka_server.commands.results import (
     AnswerLost,
@@ -61,7 +62,7 @@ from ostraka_server.wire.replica_pb2 import Hello, Seen
 from tests.cli.formats.lines import decode_record
 from tests.fuzz.decoder import Decoder
 
-_FORMATS = "ostraka.cli.formats"
+_FORMATS = "ostraka._cli.formats"
 _FILES_TO_LOAD = [
     encode_record(b"k", b"v") + encode_record(b"\xff", b"\xfe" * 9),
     b'\xef\xbb\xbfkey;value\r\nk;v\r\nl;"v""\n"\r\n',
@@ -113,23 +114,31 @@ def decoders(directory: Path) -> list[Decoder]:
             [node_toml(nodes[0], nodes, "c").encode(), b"a = 1979-05-27T07:32:00Z\nb.c = [1, 0x7f, 1_0, inf]\n"],
             (ConfigError,), share=2,
         ),
-        Decoder("position as text", ("ostraka.position:Position.parse",), _position, _POSITIONS, (ValueError,)),
-        Decoder("settings as text", ("config.parsers:parse_keys",), _settings, _SETTINGS, (ConfigError,), share=2),
         Decoder(
-            "record to load", (f"{_FORMATS}.records:bytes_of",), _cli_record,
-            [encode_record(b"k", b"v"), encode_record(b"\xff", b"\xfe" * 9)], (BadRecord,),
+            "position as text", ("ostraka._protocol.position:Position.parse",), _position, _POSITIONS, (ValueError,)
         ),
-        Decoder("file to load", (f"{_FORMATS}.json_reader:JsonReader.value",), _cli_file, _FILES_TO_LOAD, (BadFile,)),
+        Decoder("settings as text", ("config.parsers:parse_keys",), _settings, _SETTINGS, (ConfigError,), share=2),
+        *_files_to_load(),
         Decoder(
-            "history", ("ostraka.checking.jsonl:load_operations",),
+            "history", ("ostraka.checking._jsonl:load_operations",),
             lambda data: load_operations(data.decode("utf-8", "replace").splitlines()), _history(), (ValueError,),
         ),
-        Decoder("history of verify", ("ostraka._verify.history:load",), _check_rounds, _rounds(), (ValueError,)),
+        Decoder("history of verify", ("ostraka._cli.verify.history:load",), _check_rounds, _rounds(), (ValueError,)),
         Decoder(
-            "cluster.json", ("ostraka._devcluster.plan:nodes_in",), _in_file(cluster, nodes_in), [cluster.read_bytes()],
+            "cluster.json", ("ostraka.testing._devcluster.plan:nodes_in",), _in_file(cluster, nodes_in),
+            [cluster.read_bytes()],
             (ValueError,), share=2,
         ),
     ]  # fmt: skip
+
+
+def _files_to_load() -> list[Decoder]:
+    records = [encode_record(b"k", b"v"), encode_record(b"\xff", b"\xfe" * 9)]
+    json_reader = f"{_FORMATS}.json_reader:JsonReader.value"
+    return [
+        Decoder("record to load", (f"{_FORMATS}.records:bytes_of",), _cli_record, records, (BadRecord,)),
+        Decoder("file to load", (json_reader,), _cli_file, _FILES_TO_LOAD, (BadFile, NotText)),
+    ]
 
 
 def _with_other_spacing(text: bytes) -> list[bytes]:

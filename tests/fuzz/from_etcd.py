@@ -17,8 +17,8 @@ import grpc
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from ostraka.clock import time_limit
-from ostraka.transport import TransportError
+from ostraka._transport import TransportError
+from ostraka._util.clock import time_limit
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.grpc_port import services_of

@@ -11,7 +11,7 @@ from ostraka_server.membership.directory import Directory
 from ostraka_server.paxos.formation import FormationStage, PeerRejected
 from ostraka_server.peers.admission import hellos, known_peers
 from ostraka_server.wire import membership_pb2
-from ostraka_server.wire.replica_pb2 import Hello
+from ostraka_server.wire.replica_pb2 import Hello, Stage
 from tests.fuzz.decoder import Decoder
 from tests.peers.hellos import DIRECTORY, FOUNDERS, Greeter, founder, hello_of, identity, joiner
 
@@ -28,11 +28,14 @@ def decoders() -> list[Decoder]:
             hello_of(identity(5), (), joins=True, problem="none", free_bytes=5),
         )
     ]
+    invitation = hello_of(FOUNDERS[1])
+    invitation.stage = Stage.RECORDED
+    invitations = [invitation.SerializeToString(), samples[1]]
     saved = founder()
     saved.roster.adopt(DIRECTORY)
     saved.handshake.close()
     return [
-        Decoder("hello while forming", (), _while_forming, samples, _ERRORS, Hello, share=4),
+        Decoder("hello while forming", (), _while_forming, invitations, _ERRORS, Hello, share=4),
         Decoder("hello at a member", (), lambda data: _receive(founder(), data), samples, _ERRORS, Hello, share=4),
         Decoder("hello at a pending node", (), lambda data: _receive(joiner(), data), samples, _ERRORS, Hello, share=4),
         Decoder(

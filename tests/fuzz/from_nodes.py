@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+from codecs import BOM_UTF8
 from contextlib import suppress
 from random import Random
 from unittest.mock import Mock
@@ -11,21 +12,23 @@ from unittest.mock import Mock
 from google.protobuf.message import DecodeError
 from hpack import Encoder
 from hyperframe import frame as h2
+from pydantic_core import from_json
 
-from ostraka._calls.direct import DirectCall, DirectCalls
-from ostraka._routing.nodes import Nodes
-from ostraka._routing.policies import policy
-from ostraka._routing.router import Router
+from ostraka._aio.queue import Job
+from ostraka._aio.queue.inspection import JobInfo
+from ostraka._aio.typed.json import unknown
+from ostraka._core.calls.direct import DirectCall, DirectCalls
+from ostraka._core.routing.nodes import Nodes
+from ostraka._core.routing.policies import policy
+from ostraka._core.routing.router import Router
+from ostraka._protocol.values import KeyValue
+from ostraka._transport import DETAIL_KEY, EXCHANGE, TransportError
+from ostraka._transport.http2 import Http2, status_of
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError, Status, from_wire, to_wire
-from ostraka.recipes.queue import Job
-from ostraka.recipes.queue.inspection import JobInfo
-from ostraka.transport import DETAIL_KEY, EXCHANGE, TransportError
-from ostraka.transport.http2 import Http2, status_of
 from ostraka.v1.cluster_pb2 import MembersResponse, ShardsResponse, StatusResponse
 from ostraka.v1.common_pb2 import NOT_LEADER, ErrorDetail
 from ostraka.v1.exchange_pb2 import ExchangeResponse
-from ostraka.values import KeyValue
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
@@ -37,25 +40,25 @@ ENDPOINT = "n1:7401"
 def decoders(traffic: Traffic) -> list[Decoder]:
     detail = ErrorDetail(reason=NOT_LEADER, leader_node="n2", leader_address="n2:7401", retry_after_ms=5)
     responses, errors = traffic.samples("response"), (OstrakaError,)
-    unary = ("ostraka.transport:Method.parse",)
-    routing = (*unary, "ostraka.transport.identity:_cluster_of")
-    frames = tuple(f"ostraka.transport.http2:Http2.{name}" for name in ("_receive_frames", "_divide_into_messages"))
-    as_json = ("ostraka._shared.json_values:parse_json",)
+    unary = ("ostraka._transport:Method.parse",)
+    routing = (*unary, "ostraka._transport.identity:_cluster_of")
+    frames = tuple(f"ostraka._transport.http2:Http2.{name}" for name in ("_receive_frames", "_divide_into_messages"))
+    as_json = ("ostraka._util.json_values:parse_json",)
     documents = [b'{"to": "ada", "tries": [1, 2.5, null]}', '\ufeff"é"'.encode()]
     return [
         Decoder(
-            "frame of replies", ("ostraka.transport.connection:Connection._read",), _replies,
+            "frame of replies", ("ostraka._transport.connection:Connection._read",), _replies,
             traffic.samples("replies"), shape=ExchangeResponse,
         ),
         Decoder(
-            "reply to a lone call", ("ostraka._calls.direct:DirectCall.exchange",), _direct_reply,
+            "reply to a lone call", ("ostraka._core.calls.direct:DirectCall.exchange",), _direct_reply,
             traffic.samples("replies"), shape=ExchangeResponse, share=3,
         ),
         Decoder("layout to route by", routing, _refresh_routes, responses, shape=ShardsResponse, share=3),
         Decoder("members to route by", routing, _refresh_routes, responses, shape=MembersResponse, share=3),
         Decoder("status", unary, _status, responses, errors, StatusResponse, share=3),
         Decoder(
-            "detail of an error", ("ostraka.transport.http2:_detail_of",), _detail, [detail.SerializeToString()],
+            "detail of an error", ("ostraka._transport.http2:_detail_of",), _detail, [detail.SerializeToString()],
             shape=ErrorDetail,
         ),
         Decoder("HTTP/2 from a node", frames, _http2, _http2_samples()),
@@ -67,7 +70,16 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             "listed job as JSON", as_json, _listed_job_as_json, documents,
             (ValueError,), share=1,
         ),
+        Decoder(
+            "typed value", ("ostraka._aio.typed.json.unknown:parsed",), _unknown_members, documents, (ValueError,),
+            share=1,
+        ),
     ]  # fmt: skip
+
+
+def _unknown_members(data: bytes) -> object:
+    from_json(data.removeprefix(BOM_UTF8))  # Only a value that pydantic has accepted is parsed again.
+    return unknown.serialized(unknown.parsed(data))
 
 
 def _value_as_json(data: bytes) -> object:
@@ -75,7 +87,7 @@ def _value_as_json(data: bytes) -> object:
 
 
 def _job_as_json(data: bytes) -> object:
-    return Job(Mock(job=Mock(value=data))).json()
+    return Job(Mock(job=Mock(value=data)), Mock()).json()
 
 
 def _listed_job_as_json(data: bytes) -> object:
@@ -99,7 +111,7 @@ class _Stream:
 
 
 class _Node:
-    """An `ostraka.transport.Transport` that reaches one node at every address, and always returns the same bytes."""
+    """An `ostraka._transport.Transport` that reaches one node at every address, and always returns the same bytes."""
 
     def __init__(self, reply: bytes | None, unary_response: bytes | None) -> None:
         self._reply = reply

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from hashlib import sha256
-from random import Random
 from unittest.mock import Mock
 
-from ostraka.transport import TRANSFER_LEADER
+from ostraka._transport import TRANSFER_LEADER
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server import values
@@ -21,7 +20,6 @@ from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_LAYOUT, Layout, MalformedLayout, Shard
 from ostraka_server.machine import Machine, UnknownEntry
 from ostraka_server.peers.frames import HEADER_BYTES, FrameReader, MalformedFrame, seal
-from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.rpc import RpcClient
 from ostraka_server.peers.send_queue import Reassembler
 from ostraka_server.shard import budgets
@@ -66,10 +64,6 @@ def decoders(traffic: Traffic) -> list[Decoder]:
         Decoder(
             "response", ("peers.rpc:RpcClient.receive",), _response,
             traffic.samples("command"), (MalformedFrame,), Reply,
-        ),
-        Decoder(
-            "errand", ("peers.legacy:LegacyAdapter._handle_errand",), _errand,
-            traffic.samples("replica"), shape=replica_pb2.Message,
         ),
         *from_hellos.decoders(),
         *from_recovery.decoders(),
@@ -127,10 +121,6 @@ def _internal_request(data: bytes) -> None:
 
 def _response(data: bytes) -> None:
     RpcClient("n2", Mock(), ManualClock()).receive(replica_pb2.Frame(responses=[{"id": 1, "reply": data}]))
-
-
-def _errand(data: bytes) -> None:
-    LegacyAdapter(Mock(), Mock(), Mock(), {}, ManualClock(), Random(0))._handle_errand("n2", data)
 
 
 def _replica_message(data: bytes) -> None:

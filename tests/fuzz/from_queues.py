@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
-from ostraka.recipes.queue.keys import Entry, Keys
-from ostraka.recipes.queue.messages import parse_receipt
-from ostraka.transport import TransportError
+from ostraka._aio.queue.messages import parse_receipt
+from ostraka._protocol.queue_keys import Entry, Keys
+from ostraka._transport import TransportError
 from ostraka.v1.common_pb2 import NO_LEADER
 from ostraka.v1.queue_pb2 import JobReceipt
 from ostraka_server.queues.queues import Queues
@@ -24,7 +24,7 @@ def decoders() -> list[Decoder]:
     return [
         Decoder(
             "job receipt",
-            ("ostraka.recipes.queue.messages:parse_receipt",),
+            ("ostraka._aio.queue.messages:parse_receipt",),
             _receipt,
             [each.SerializeToString() for each in receipts],
             (ValueError,),

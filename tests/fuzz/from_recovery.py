@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ostraka.transport import TransportError
+from ostraka._transport import TransportError
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.recovery_pb2 import LogPage, RecoveryPlan
 from ostraka_server.epochs import encode_seal, next_configuration

@@ -37,7 +37,7 @@ def test_life_is_determined_by_its_seed_and_number() -> None:
 @pytest.mark.deep
 @pytest.mark.parametrize("kind", Kind)
 def test_seeded_bug_is_found_and_minimized(kind: Kind) -> None:
-    of_kind = [number for number in range(60) if kind_of(number) is kind]
+    of_kind = [number for number in range(160) if kind_of(number) is kind]
     with patch.object(*BUGS[kind]):
         (failure,) = fuzz_replicas(1, of_kind).failures.values()
     assert failure.startswith(f"step: {kind.value}: AssertionError(")

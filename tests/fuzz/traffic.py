@@ -14,6 +14,7 @@ from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import ExchangeRequest
 from ostraka_server.driver.codec import encode, encode_beats
+from ostraka_server.driver.volatile_vote import VolatileVote
 from ostraka_server.epochs import encode_seal, round_before
 from ostraka_server.paxos.messages import Heartbeat, HeartbeatAck, Probe, Progress
 from ostraka_server.peers.frames import FrameReader
@@ -79,16 +80,16 @@ class Traffic:
         return {field.name for field in Message.DESCRIPTOR.oneofs_by_name["body"].fields} - _NOT_SAMPLED - sent
 
 
-_NOT_SAMPLED = {
-    *("want_snapshot", "offer_snapshot", "request_chunk", "chunk"),
-    *("errand", "errand_done", "ask_highest", "highest"),
-}
-"""Snapshot messages are too large to be samples, and the others are exchanged only with older releases."""
+_NOT_SAMPLED = {"want_snapshot", "offer_snapshot", "request_chunk", "chunk"}
+"""Snapshot messages are too large to be samples."""
 
 
 _OPENING = Ballot(2, round_before(2), 0)
 _LEARNER_MESSAGES = (Probe(_OPENING, 4), Progress(_OPENING, 4, (Entry(5, Ballot(1, 2, 3), encode_seal(1, {2: "n2"})),)))
 """The recorded cluster has no learners, so the samples of these messages are built by hand."""
+
+_VOLATILE_VOTE = VolatileVote(Ballot(1, 2, 1), (5, 6))
+"""None of its nodes loses files."""
 
 _BATCHES = [[(group, kind(Ballot(1, 2, 1), 7, 4)) for group in (1, 2)] for kind in (Heartbeat, HeartbeatAck)]
 """The same holds for batches of heartbeats, which are sent only if those of several groups happen to coincide."""
@@ -98,7 +99,7 @@ _BATCHES = [[(group, kind(Ballot(1, 2, 1), 7, 4)) for group in (1, 2)] for kind 
 def record() -> Traffic:
     """Run a load with node crashes, lost messages and duplicates, until every kind of message has been sent."""
     traffic = Traffic()
-    for message in _LEARNER_MESSAGES:
+    for message in (*_LEARNER_MESSAGES, _VOLATILE_VOTE):
         traffic.note_replica(encode(1, 1, 2, message))
     for batch in _BATCHES:
         traffic.note_replica(encode_beats(1, 2, batch))

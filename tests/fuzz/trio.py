@@ -10,6 +10,7 @@ from random import Random
 
 from ostraka_server.disk.log import AcceptorLog, LogConfig
 from ostraka_server.driver import codec
+from ostraka_server.driver.volatile_vote import VolatileVote
 from ostraka_server.epochs import Configuration
 from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica
 from ostraka_server.paxos.acceptor import AHEAD_ENTRIES_MAX
@@ -176,7 +177,7 @@ class Trio:
     def deliver(self, receiver: int, data: bytes) -> None:
         """Deliver bytes to a node, as `Driver.receive` does after it has verified the sender."""
         group, sender, addressed, message = codec.decode(data)
-        is_other = isinstance(message, codec.AuxiliaryMessage)
+        is_other = isinstance(message, codec.AuxiliaryMessage | VolatileVote)
         if (group, addressed) == (GROUP, receiver) and not is_other:
             self.hosts[receiver].step(sender, message, self.now)
             self.settle()

@@ -9,9 +9,11 @@ import pytest
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest
+from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.api.v1.command_services import KvService
 from ostraka_server.gateway.batcher import BATCH_REQUESTS_MAX, DEADLINE_SHARE, QUIET_ITERATIONS, STALLED_S
 from ostraka_server.machine.claims import of_key
+from ostraka_server.machine.txn.staging import Stage
 from tests.api.v1.command_calls import Aborted, Context, leading
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.stepped import ScriptedNode, SteppedNode
@@ -234,7 +236,7 @@ def test_a_claim_on_one_key_does_not_delay_requests_for_other_keys(method, kind)
     @virtual_time
     async def check(clock):
         node = SteppedNode(clock)
-        node.groups[1].machine.staging.claims.add(b"somebody", [of_key(b"claimed", writes=True)])
+        node.groups[1].machine.staging.stage(Stage(Attempt(), 1, 1, [of_key(b"claimed", writes=True)], writes=[]))
         call = getattr(KvService(node.gateway, clock), method)
         claimed, free = (asyncio.create_task(call(kind(key=key), Context())) for key in (b"claimed", b"free"))
         await settle()

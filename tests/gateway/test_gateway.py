@@ -9,8 +9,10 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import CompactRequest
 from ostraka_server.calls import errors
+from ostraka_server.calls.request_levels import Feature
+from ostraka_server.gateway import executor
 from ostraka_server.gateway.gateway import LAYOUT_LAG_S, PARKED_RETRY_S
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST, MINIMUM
 from tests.machine.commands import batch, delete, gets, puts
 from tests.machine.splitting import split_shard
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
@@ -377,9 +379,23 @@ async def test_shard_number_is_required_if_there_are_several_shards(clock: Virtu
 
 
 @virtual_time
-async def test_a_request_is_retried_while_the_level_that_it_needs_is_being_raised(clock):
+async def test_a_command_is_retried_until_a_new_shard_has_the_minimum_level(clock):
     rig, increment = ScriptedNode(clock), Command(update={"key": b"counter", "increment": 1})
     rig.data.lead()
-    assert reason(rig.submit(increment)) == Reason.NOT_UPGRADED
-    assert rig.data.group.proposer.raise_level(Level.UPDATES)
     assert reason(rig.submit(increment)) == Reason.NO_LEADER
+
+    assert rig.data.group.proposer.raise_level(MINIMUM)
+    rig.data.accept()
+    replies = rig.submit(increment)
+    rig.data.accept()
+    assert [reply.HasField("update") for reply in replies] == [True]
+
+
+@virtual_time
+async def test_a_request_is_retried_while_the_level_that_it_needs_is_being_raised(clock, monkeypatch):
+    monkeypatch.setattr(executor, "missing_feature", lambda call, level: Feature(HIGHEST, "a new feature"))
+    rig, command = ScriptedNode(clock), Command(put={"key": b"key"})
+    rig.data.lead()
+    assert reason(rig.submit(command)) == Reason.NOT_UPGRADED
+    assert rig.data.group.proposer.raise_level(HIGHEST)
+    assert reason(rig.submit(command)) == Reason.NO_LEADER

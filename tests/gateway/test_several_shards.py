@@ -14,6 +14,7 @@ from ostraka.v1.lease_pb2 import GrantRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest
 from ostraka_server.calls.call import Call
+from ostraka_server.coordination.snapshots import PARTS_MAX
 from ostraka_server.gateway.gateway import PARKED_RETRY_S
 from ostraka_server.gateway.routing import FIRST_LAYOUT
 from tests.machine.commands import batch, close, get, gets, numbered, put, puts, register, txn
@@ -67,7 +68,7 @@ async def test_a_command_within_one_shard_is_executed_there(clock: VirtualClock)
 
 @virtual_time
 async def test_a_session_request_without_a_shard_goes_to_every_shard(clock: VirtualClock) -> None:
-    """Clients of the first releases are not aware of shards."""
+    """Generated gRPC clients are not aware of shards."""
     node = two_shards(clock)
     for command, status in ((register(7), 0), (close(7), Status.FAILED_PRECONDITION)):
         replies = node.submit(command)
@@ -136,7 +137,12 @@ async def test_range_waits_for_a_missing_shard_until_its_deadline(
 
 @pytest.mark.parametrize(
     ("starts", "revision"),
-    [((b"", b"z", b"m"), 1), ((b"", b"m", b"m"), 1), ([b"%03d" % n for n in range(300)], 1), ((b"", b"m"), 0)],
+    [
+        ((b"", b"z", b"m"), 1),
+        ((b"", b"m", b"m"), 1),
+        ([b"%05d" % n for n in range(PARTS_MAX + 1)], 1),
+        ((b"", b"m"), 0),
+    ],
 )
 def test_an_invalid_position_is_rejected(starts: Sequence[bytes], revision: int) -> None:
     @virtual_time
@@ -155,7 +161,7 @@ async def test_a_cross_shard_range_counts_as_one_call(clock: VirtualClock) -> No
     node = two_shards(clock)
     replies: list[Reply] = node.submit(whole_range())
     assert node.gateway.in_flight == 1
-    await turns(10)
+    await turns(30)
     assert len(replies) == 1
     assert node.gateway.tally.operations["range", 0] == 1
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.gateway.routing import LAYOUT_KEY, SYSTEM_GROUP, Layout
-from ostraka_server.levels import Level
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.node.stepped import SteppedNode
 
 
-def publishing(clock: VirtualClock, *, level: int = Level.SHARDS) -> tuple[SteppedNode, LayoutPublisher]:
-    node = SteppedNode(clock, level=level)
+def publishing(clock: VirtualClock) -> tuple[SteppedNode, LayoutPublisher]:
+    node = SteppedNode(clock)
     return node, LayoutPublisher(node.groups[SYSTEM_GROUP], node.local.table, clock)
 
 
@@ -42,15 +41,3 @@ async def test_a_layout_is_published_once(clock: VirtualClock) -> None:
     for _ in range(3):
         publisher.publish()
     assert node.groups[SYSTEM_GROUP].machine.revision == revision
-
-
-@virtual_time
-async def test_no_number_is_allotted_below_the_feature_level_for_shards(clock: VirtualClock) -> None:
-    node, publisher = publishing(clock, level=Level.FIRST)
-    publisher.publish()
-    assert [shard.next for shard in published(node).shards] == [0]
-    assert publisher.next_number(1) == 0
-    node.groups[SYSTEM_GROUP].proposer.raise_level(Level.SHARDS)
-    node.settle()
-    publisher.publish()
-    assert publisher.next_number(1) == 2

@@ -47,7 +47,7 @@ def test_known_counters_start_at_0() -> None:
     operations |= {"stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "update", "ttl"}
     operations |= {"restore_state", "restore_begin", "restore_import", "restore_finish", "restore_cancel"}
     operations |= {"hold", "describe_shard", "export_leases", "pin", "restore_reset", "age_leases"}
-    operations |= {"reserve", "renew_reservation", "release_reservation"}
+    operations |= {"reserve", "renew_reservation", "release_reservation", "snapshot", "cut"}
     assert set(tally.operations) == {(operation, 0) for operation in operations}
     assert set(tally.errors) == set(Reason.values())
     assert not any(tally.operations.values()) and not any(tally.errors.values())

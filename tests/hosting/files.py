@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import open_log
 from ostraka_server.disk.store import FileFactory

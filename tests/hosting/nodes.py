@@ -6,13 +6,13 @@ import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.driver import codec
 from ostraka_server.epochs import encode_voters
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Directory, NodeRecord
 from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
@@ -127,8 +127,8 @@ class Nodes(dict):
 
 
 @asynccontextmanager
-async def started(clock, founders=3, level=Level.MEMBERSHIP):
-    """Run a cluster whose groups have leaders and this feature level."""
+async def started(clock, founders=3):
+    """Run a cluster whose groups have leaders and the highest feature level."""
     nodes = Nodes(clock, founders)
     for node in nodes.values():
         await node.start()
@@ -136,9 +136,9 @@ async def started(clock, founders=3, level=Level.MEMBERSHIP):
     try:
         await nodes.until(lambda: nodes.leader(0) and nodes.leader(1))
         for number in (0, 1):
-            assert nodes.leader(number).group(number).proposer.raise_level(level)
+            assert nodes.leader(number).group(number).proposer.raise_level(HIGHEST)
         groups = [group for node in nodes.values() for group in node.replicas.groups.values()]
-        await nodes.until(lambda: all(group.machine.level == level for group in groups))
+        await nodes.until(lambda: all(group.machine.level == HIGHEST for group in groups))
         yield nodes
     finally:
         exchanging.cancel()

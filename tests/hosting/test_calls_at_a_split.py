@@ -5,7 +5,7 @@ from __future__ import annotations
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import BY_VALUE, RangeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, LocksRequest, WaitRequest
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.paxos.messages import Accepted, Heartbeat
 from tests.shard.calls import RecordedCall, get, local_get, put, whole_range
 from tests.shard.script import Script
@@ -14,10 +14,10 @@ NEW, AT = 5, b"m"
 
 
 def leading(*commands):
-    """Return a leader at the feature level for splits, with these commands applied."""
+    """Return a leader with these commands applied."""
     script = Script()
     script.lead()
-    script.group.proposer.raise_level(Level.SHARDS)
+    script.group.proposer.raise_level(HIGHEST)
     script.accept()
     for command in commands:
         script.group.submit(RecordedCall(command))

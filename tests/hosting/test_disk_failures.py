@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from ostraka._health.verdict import Health, verdict_of
-from ostraka.cli.survey import survey
+from ostraka._cli.survey import survey
+from ostraka._protocol.health.verdict import Health, verdict_of
 from ostraka.errors import DeadlineExceeded, Overloaded
 from ostraka.txn import Delete, Put, exists
 from ostraka_server.config import KiB, Log, Store

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka.backup.hold import held_cut
+from ostraka.backup._hold import held_cut
 from ostraka.errors import Compacted, OstrakaError, Overloaded
 from ostraka_server.config import History, KiB, Store
 from ostraka_server.hosting import history_budget
@@ -95,18 +95,6 @@ def test_an_overwritten_value_fills_no_disk_and_costs_only_its_own_shard_history
         assert {node for each in events for node in each.nodes} <= {host.name for host in hosts}
 
     run(scenario, **SETTINGS)
-
-
-@pytest.mark.deep
-def test_a_cluster_at_the_first_feature_level_discards_history_too():
-    async def scenario(cluster):
-        client = cluster.client(timeout=2.0)
-        disks = [LimitedDisk(cluster, host) for host in cluster.nodes]
-        await overwrite(cluster, client, "busy", 2 * SPARE_BYTES)
-        assert not any(disk.was_full for disk in disks)
-        assert cluster.must_lead.up.group.machine.level == 4
-
-    run(scenario, older_releases=True, **SETTINGS)
 
 
 @pytest.mark.deep
@@ -392,7 +380,7 @@ def test_a_part_of_the_history_yields_if_and_only_if_the_work_can_then_proceed(n
     run(scenario, **settings)
 
 
-def act_as_release_0_5(host):
+def lose_reports_of_copies(host):
     """Make a node neither send nor read the reports about waiting copies."""
     host.up.replicas.disk.recovery.copies.check = lambda supply: ()
 
@@ -463,9 +451,9 @@ def test_health_names_the_history_that_keeps_out_a_snapshot_and_a_compaction_end
 
 
 @pytest.mark.deep
-def test_no_history_yields_to_a_snapshot_that_an_older_leader_would_not_renew():
+def test_no_history_yields_to_a_snapshot_whose_leader_reports_nothing():
     async def scenario(cluster):
-        act_as_release_0_5(cluster.must_lead)
+        lose_reports_of_copies(cluster.must_lead)
         assert not await snapshot(cluster, can_help=True)
         assert not is_compacted(cluster)
 
@@ -474,9 +462,9 @@ def test_no_history_yields_to_a_snapshot_that_an_older_leader_would_not_renew():
 
 @pytest.mark.deep
 @pytest.mark.parametrize("has_room", [True, False])
-def test_history_yields_to_a_split_only_if_an_older_voter_has_room_already(has_room):
+def test_history_yields_to_a_split_only_if_a_silent_voter_has_room_already(has_room):
     async def scenario(cluster):
-        act_as_release_0_5(cluster.followers[1 if has_room else 0])
+        lose_reports_of_copies(cluster.followers[1 if has_room else 0])
         assert await split(cluster, can_help=True) == has_room
         assert is_compacted(cluster) == has_room
 

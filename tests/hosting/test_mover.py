@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka_server.levels import Level
 from ostraka_server.membership.directory import State
 from ostraka_server.paxos.messages import TakeOver
 from tests.hosting.nodes import started
@@ -130,14 +129,6 @@ async def test_a_node_that_is_leaving_is_not_promoted(clock):
         nodes.change(replace(new.record, state=State.LEAVING))
         nodes.request((1, 2, 4))
         assert await obstacle(nodes) == "the leader's node directory to list node n4 as active"
-
-
-@pytest.mark.deep
-@virtual_time
-async def test_nothing_is_sealed_below_the_feature_level(clock):
-    async with started(clock, level=Level.SHARDS) as nodes:
-        nodes.request((1, 2))
-        assert await obstacle(nodes) == "the upgrade to release 0.3 or later"
 
 
 @pytest.mark.deep

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
 from ostraka_server import file_system
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import FileStorage, open_log

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import pytest
 
@@ -127,7 +128,7 @@ async def request_split(node, clock, at):
 
 def test_split_without_disk_space_for_the_copy_is_rejected_and_writes_continue(monkeypatch):
     needed = CONFIG.limits.disk_reserve_bytes + CONFIG.log.segment_bytes
-    monkeypatch.setattr(Disk, "free_bytes", lambda self: needed + 1000)
+    monkeypatch.setattr(Disk, "free_bytes", needed + 1000)
 
     @virtual_time
     async def check(clock):
@@ -184,8 +185,9 @@ def test_damage_found_while_searching_for_the_middle_loses_only_the_store(tmp_pa
         node.parent.store.checkpoint()
         path = tmp_path / f"group-{FIRST_GROUP}.db"
         with path.open("r+b") as file:
-            file.seek(file.read().find(b"z100") // PAGE_BYTES * PAGE_BYTES)
-            file.write(b"\xee" * PAGE_BYTES)
+            for found in re.finditer(b"z100", file.read()):  # The search reads only the index, and not the rows.
+                file.seek(found.start() // PAGE_BYTES * PAGE_BYTES)
+                file.write(b"\xee" * PAGE_BYTES)
         node.parent.store._reader.execute("PRAGMA shrink_memory")
         rejection = await request_split(node, clock, None)
         assert rejection.error.detail.surely_not_done

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from ostraka._shared.waiting import until
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
+from ostraka._util.waiting import until
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import FileStorage, open_log
 from ostraka_server.disk.store import FileFactory, ForeignStore, Owner, Store

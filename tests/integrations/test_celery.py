@@ -6,11 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 from celery import Celery, beat
+from celery.exceptions import ImproperlyConfigured
 from celery.schedules import crontab
 from kombu import Connection
 
 from ostraka import Client, NoLeader, OutcomeUnknown, PermissionDenied
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
 from ostraka.integrations import celery as integration
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport
 
@@ -252,15 +253,21 @@ def test_each_run_goes_through_apply_entry(site, monkeypatch):
     ("schedule", "settings", "warnings"),
     [
         ({"report": 60}, {}, []),
-        ({"reindex": 60}, {}, ["does not schedule reindex"]),
-        ({"report": 60}, {"broker_url": "memory:///staging"}, ["has another broker URL"]),
+        ({"report": 60, "reindex": 60}, {}, ["does not schedule reindex"]),
     ],
 )
-def test_a_standby_of_another_application_warns_once(site, caplog, schedule, settings, warnings):
+def test_a_standby_with_further_tasks_warns_once(site, caplog, schedule, settings, warnings):
     active, standby = site.started(), site.started(schedule, **settings)
     assert site.tick(standby) + site.tick(active) == []
     logged = [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
     assert len(logged) == len(warnings) and all(map(str.__contains__, logged, warnings))
+
+
+@pytest.mark.parametrize(("task", "settings"), [("reindex", {}), ("report", {"broker_url": "memory:///staging"})])
+def test_a_standby_of_another_application_exits(site, task, settings):
+    site.started(result_expires=60)  # Both schedules include Celery's own cleanup.
+    with pytest.raises(ImproperlyConfigured, match="its own ostraka_beat_prefix"):
+        site.started({task: 60}, result_expires=60, **settings)
 
 
 @pytest.mark.deep

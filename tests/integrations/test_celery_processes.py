@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from ostraka.clock import BootClock, block_thread
+from ostraka._util.clock import BootClock, block_thread
 from ostraka.testing import Cluster
 from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.repo.sources import ROOT

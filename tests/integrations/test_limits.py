@@ -14,8 +14,8 @@ from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES as BLOCKING_STRATEGIES
 
 from ostraka import NoLeader, OstrakaError, OutcomeUnknown, PermissionDenied, Retryable
-from ostraka._client.base import core_of
-from ostraka.clock import BootClock, next_turn
+from ostraka._core.state.base import core_of
+from ostraka._util.clock import BootClock, next_turn
 from ostraka.integrations import limits as integration
 from tests.e2e.commands import output
 from tests.rigs.clocks import virtual_time
@@ -173,7 +173,7 @@ async def test_any_identifier_has_a_limit_of_its_own(clock, strategy):
 
 @virtual_time
 async def test_reset_deletes_only_its_prefix_in_pages(clock, monkeypatch):
-    monkeypatch.setattr("ostraka._calls.paged_delete.PAGE_KEYS", 2)
+    monkeypatch.setattr("ostraka._core.calls.paged_delete.PAGE_KEYS", 2)
     async with over_shards(clock, b"rate-limits/3") as client:
         storage = limiter_of("fixed-window", client).storage
         await client.put("rate-limits0", "other")

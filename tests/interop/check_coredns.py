@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from ostraka._devcluster.ports import reserved
+from ostraka.testing._devcluster.ports import reserved
 from tests.interop.programs import Programs, until
 from tests.interop.store import Store
 

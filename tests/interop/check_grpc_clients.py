@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple
 import pytest
 from grpc import StatusCode
 
-from ostraka._devcluster.ports import find_free
+from ostraka.testing._devcluster.ports import find_free
 from ostraka_server.api.grpc.context import status_code
 from tests import certificates
 from tests.interop import service

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.chart import CHART_0_5
+from tests.deploy.chart import PREVIOUS_CHART
 from tests.deploy.conftest import image  # noqa: F401
 from tests.deploy.image import Image
 from tests.interop.kubelet import CRASHING, Kubelet
@@ -143,14 +143,14 @@ def test_one_helm_command_installs_a_cluster_that_upgrades_scales_and_gets_large
 
 def test_two_helm_releases_share_a_namespace_and_lost_volumes_form_no_empty_cluster(cluster: Cluster) -> None:
     options = f"deploy/chart -n {NAMESPACE} --set image.repository=ostraka,replicas=1 --wait --wait-for-jobs"
-    shutil.copyfile(CHART_0_5, cluster.programs.write("old.tgz", ""))
+    shutil.copyfile(PREVIOUS_CHART, cluster.programs.write("old.tgz", ""))
     cluster.run(f"helm install ostraka {options.replace('deploy/chart', 'old.tgz')} --timeout 15m")
     cluster.run(f"helm install {LONG_RELEASE} {options} --timeout 15m")
     first, second = cluster.kubelet.starts
     for pod in (first, second):
         cluster.ostraka(f"put owner {pod}", pod)
 
-    # The first release is upgraded from the chart of 0.5, which leaves the Jobs of the second alone.
+    # The first release is upgraded from the previous chart, which leaves the Jobs of the second alone.
     jobs = {name for name in cluster.items("jobs") if name.startswith(second.removesuffix("-0"))}
     cluster.run(f"helm upgrade ostraka {options} --reuse-values --timeout 15m")
     assert cluster.kubelet.starts == [first, second, first]

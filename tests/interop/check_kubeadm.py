@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from ostraka._devcluster.ports import find_free
+from ostraka.testing._devcluster.ports import find_free
 from tests.interop.programs import CommandFailed, Programs
 from tests.interop.store import SecuredStore, Store
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.deploy.kubernetes import RELEASE_0_4
+from tests.deploy.kubernetes import PREVIOUS_MANIFESTS
 from tests.interop import kubernetes
 from tests.interop.programs import CommandFailed, Programs, until
 from tests.interop.store import SecuredStore, Store
@@ -127,7 +127,7 @@ def test_kubernetes_accepts_the_manifests_and_creates_a_backup_job(store: Store,
     strictly = ("--namespace=ostraka", "--warnings-as-errors")
     shutil.copytree(MANIFESTS, programs.directory / "manifests")
     default = (MANIFESTS / "kustomization.yaml").read_text()
-    versions = [RELEASE_0_4.read_text()]
+    versions = [PREVIOUS_MANIFESTS.read_text(), (MANIFESTS / "backup-volume.yaml").read_text()]
     for kustomization in (default, default.replace("#components:", "components:")):
         programs.write("manifests/kustomization.yaml", kustomization)
         versions.append(programs.output("kubectl", "kustomize", "manifests"))

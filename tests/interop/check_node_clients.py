@@ -1,4 +1,4 @@
-"""grpcurl, etcdctl and the SDKs of all releases work with real nodes, with and without mutual TLS."""
+"""grpcurl, etcdctl and the SDK of the previous release work with real nodes, with and without mutual TLS."""
 
 from __future__ import annotations
 
@@ -25,10 +25,9 @@ async def main(prefix, endpoint, *files):
         assert {each.key.decode(): each.value async for each in client.range(prefix=prefix)} == values
         assert (await client.get(prefix + "000")).value == values[prefix + "000"]
         assert (await client.members()).members
-        if hasattr(client, "watch"):
-            async for event in client.watch(prefix + "000", initial=True):
-                assert event.value == values[prefix + "000"]
-                break
+        async for event in client.watch(prefix + "000", initial=True):
+            assert event.value == values[prefix + "000"]
+            break
         assert (await client.delete(prefix=prefix)).deleted == len(values)
     print(ostraka.__file__)
 
@@ -85,13 +84,8 @@ def test_etcdctl_writes_reads_watches_and_renews(node: Node, programs: Programs)
         programs.output(*etcdctl, "lease", "revoke", lease)
 
 
-@pytest.mark.parametrize(
-    ("node", "level"),
-    # The SDK of the first release has no TLS.
-    [*(("plain", level) for level in releases.RELEASED), *(("tls", level) for level in releases.RELEASED[1:])],
-    indirect=["node"],
-)
-def test_the_sdk_of_a_release_works(node: Node, programs: Programs, level: int) -> None:
-    wheel = shutil.copy(releases.wheel(level), programs.directory)
+@pytest.mark.parametrize("node", ["plain", "tls"], indirect=True)
+def test_the_sdk_of_the_previous_release_works(node: Node, programs: Programs) -> None:
+    wheel = shutil.copy(releases.wheel(releases.PREVIOUS), programs.directory)
     python = ("env", f"PYTHONPATH={wheel}", "python")
-    assert programs.output(*python, "-c", SDK_PROGRAM, f"sdk-{level}/", node.native, *node.files).startswith(wheel)
+    assert programs.output(*python, "-c", SDK_PROGRAM, "sdk/", node.native, *node.files).startswith(wheel)

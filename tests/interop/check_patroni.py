@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from time import perf_counter
 
-from ostraka._devcluster.ports import find_free
+from ostraka.testing._devcluster.ports import find_free
 from tests.interop.programs import Programs, kill, until
 from tests.interop.store import SecuredStore, Store, fetch
 

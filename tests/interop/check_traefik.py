@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka._devcluster.ports import find_free
+from ostraka.testing._devcluster.ports import find_free
 from tests.interop.programs import Programs, until
 from tests.interop.store import Store, fetch
 

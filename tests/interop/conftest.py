@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from ostraka import Client
-from ostraka._devcluster.ports import find_free
+from ostraka.testing._devcluster.ports import find_free
 from tests import certificates
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.member import environment
@@ -57,6 +57,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredStore]:
         in_background(command, directory / "node.log", environment(), directory),
         Client(addresses["client"], timeout=SECONDS_MAX, **tls) as admin,
     ):
+        admin.init_cluster()
         until(lambda: admin.enable_etcd().enabled, "the node has started and enabled the etcd API")
         admin.access.grant("admins", "admin")
         admin.access.add_user("admin", roles="admins", certificates="admin")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from ostraka._devcluster.ports import find_free
+from ostraka.testing._devcluster.ports import find_free
 from tests.interop.programs import Programs, until_listening
 
 NGINX = """

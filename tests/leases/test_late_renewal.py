@@ -2,7 +2,7 @@
 
 import pytest
 
-from ostraka._leases.protocol import Renewal
+from ostraka._protocol.leases import Renewal
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.helpers.lease_owners import execute
 from tests.simulation.stack.simulator.cluster import run

@@ -151,11 +151,11 @@ def _lost_elements(seed, *, fenced):
     random, acknowledged, found = Random(seed), set(), set()
 
     async def add(client, element):
-        async with client.lock("set", timeout=0.5, raise_on_release_error=False) as lock:
+        async with client.lock("set", timeout=0.5, raise_on_release_error=False):
             before = await client.get("set")
             await client.process.clock.sleep(0.05)
             elements = {*(before.value.decode().split() if before else ()), element}
-            await client.put("set", " ".join(sorted(elements)), fence=("set", lock.token) if fenced else None)
+            await client.put("set", " ".join(sorted(elements)), fence=None if fenced else False)
             acknowledged.add(element)
 
     async def live(client, number):

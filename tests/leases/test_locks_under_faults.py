@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._calls.batcher import Batcher
-from ostraka._calls.caller import ClusterCaller
+from ostraka._core.calls.batcher import Batcher
+from ostraka._core.calls.caller import ClusterCaller
 from ostraka.errors import InvalidRequest, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.injectors.leaderless import without_a_leader

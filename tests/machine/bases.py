@@ -21,6 +21,7 @@ from ostraka_server.values import (
     STORED,
     VALUE,
     Delta,
+    KeyFilter,
     LeaseIds,
     MachineState,
     PastCursor,
@@ -67,9 +68,12 @@ class DictBase:
         descending: bool = False,
         leases: LeaseIds = NO_LEASES,
         through: int | None = None,
+        key_filter: KeyFilter | None = None,
     ) -> Iterator[Iterator[Sequence[Row]]]:
         self.scans_open += 1
         keys = _between(self.rows, start, end)
+        if key_filter is not None:
+            keys = key_filter.select(keys)
         if through is not None:
             keys = [key for key in keys if self.rows[key].mod_revision <= through]
         if descending:

@@ -198,8 +198,6 @@ def test_the_upgrade_is_finished_without_a_dead_node_which_is_then_replaced() ->
         for host in (one, two):
             await install_release(cluster, host)
         assert (await client.get("key", timeout=10)).value == b"value"
-        with pytest.raises(NotUpgraded):
-            await client.replace_node(dead.name, "n4")
         with pytest.raises(NotUpgraded, match=dead.name):
             await client.finish_upgrade()
         assert await client.finish_upgrade(without=[dead.name]) == HIGHEST
@@ -301,7 +299,7 @@ def start_foreigner(cluster: Cluster) -> Host:
 
 def start_outdated(cluster: Cluster) -> Host:
     host = cluster.join()
-    older_release.silence(host.up.node)
+    older_release.imitate(host.up.node)
     return host
 
 

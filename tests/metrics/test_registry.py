@@ -7,7 +7,7 @@ import asyncio
 from prometheus_client import REGISTRY
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka_server.metrics.histogram import Histogram
 from ostraka_server.metrics.registry import STEP_LINES, Labels, Metric, Metrics
 from tests.metrics.rendering import rendered

@@ -143,10 +143,10 @@ def test_a_leader_whose_machine_disappears_is_replaced_too(has_resets: bool) -> 
 
 
 @pytest.mark.scaled
-@pytest.mark.parametrize("older", [0, 1])
-def test_a_voter_of_an_older_release_delays_the_election_until_its_timeout(older: int) -> None:
+@pytest.mark.parametrize("unaware", [0, 1])
+def test_a_voter_that_misses_the_closed_connection_delays_the_election_until_its_timeout(unaware: int) -> None:
     async def scenario(cluster: Cluster) -> None:
-        cluster.followers[older].up.node.peers.loss_listeners.clear()
+        cluster.followers[unaware].up.node.peers.loss_listeners.clear()
         cluster.must_lead.kill()
         await cluster.until(lambda: cluster.leader is not None, 1.5)
 

@@ -40,8 +40,8 @@ def test_group_exposes_its_consensus_state(node: MeteredNode) -> None:
         "ballot_round": node.group.replica.ballot.round,
     }
     assert node.group_values("ostraka_group_", "decided_slot", "applied_slot", "pending_entries") == {
-        "decided_slot": 2,  # The barrier and one entry.
-        "applied_slot": 2,
+        "decided_slot": 3,  # The barrier, the feature level and one entry.
+        "applied_slot": 3,
         "pending_entries": 0,
     }
     assert node.group_values("ostraka_group_", "elections_total", "leaders_total", "proposals_total") == {
@@ -133,11 +133,11 @@ def test_log_contents_are_exposed_until_they_are_truncated(node: MeteredNode) ->
     for _ in range(3):
         node.execute(PUT)
     held = node.group_values("ostraka_log_", "base_slot", "entries", "bytes")
-    assert (held["base_slot"], held["entries"]) == (0, 4)  # The barrier and three entries.
+    assert (held["base_slot"], held["entries"]) == (0, 5)  # The barrier, the feature level and three entries.
     node.replicas.driver.truncate(1, 3)
     node.iterate()
     left = node.group_values("ostraka_log_", "base_slot", "entries", "bytes")
-    assert (left["base_slot"], left["entries"]) == (3, 1)
+    assert (left["base_slot"], left["entries"]) == (3, 2)
     assert 0 < left["bytes"] < held["bytes"]
     assert node.value("ostraka_log_segments") == 1
 
@@ -156,11 +156,11 @@ def test_log_damage_found_at_startup_stays_counted(node: MeteredNode) -> None:
 def test_flushes_and_checkpoints_of_the_store_are_timed(node: MeteredNode) -> None:
     node.execute(PUT)
     unflushed = node.group_values("ostraka_group_", "applied_slot", "checkpoint_slot", "unflushed_bytes")
-    assert (unflushed["applied_slot"], unflushed["checkpoint_slot"]) == (2, 0)
+    assert (unflushed["applied_slot"], unflushed["checkpoint_slot"]) == (3, 0)
     assert unflushed["unflushed_bytes"] > 0
     asyncio.run(node.replicas.hosted[1].flusher.flush())
     assert node.group_values("ostraka_group_", "checkpoint_slot", "unflushed_bytes") == {
-        "checkpoint_slot": 2,
+        "checkpoint_slot": 3,
         "unflushed_bytes": 0,
     }
     assert node.group_values("ostraka_store_", "flush_seconds_count", "flush_seconds_sum") == {

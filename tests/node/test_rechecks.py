@@ -17,7 +17,6 @@ import pytest
 
 from ostraka_server.config import Config
 from ostraka_server.disk.directory.storage import FileStorage
-from ostraka_server.disk.files_in_use import FilesInUse
 from ostraka_server.disk.log import AcceptorLog, LogConfig
 from ostraka_server.disk.store import Owner, Store
 from ostraka_server.node import preflight
@@ -47,12 +46,11 @@ class Running:
         flags = {key: value for key, value in FLAGS.items() if key != "data_dir"}
         load = partial(Config.from_sources, self.file, {}, flags)
 
-        in_use = FilesInUse()
-        self.storage = FileStorage(self.data, in_use)
+        self.storage = FileStorage(self.data)
         self.record = self.storage.record("dev", "n1", (0, 1), Random(0))
         self.log = AcceptorLog.open(self.storage.log(), b"n1", LogConfig(segment_bytes=256 << 10))
         self.store = Store.open(self.storage.store(1), Owner("dev", "n1", 1))
-        self.checks = Rechecks(load(), ConfigFile(self.file, load), in_use, InlineRunner(), clock)
+        self.checks = Rechecks(load(), ConfigFile(self.file, load), self.storage.files, InlineRunner(), clock)
 
     def write(self, slots: range) -> None:
         """Fill about one log segment for every five slots."""
@@ -101,7 +99,6 @@ FAULTS: list[tuple[Callable[[Running], object], str]] = [
     (lambda node: node.edit('/data"', '/other"'), "other holds no data"),
     (lambda node: node.deny(node.data), "cannot read and write"),
     (lambda node: node.deny(node.data / "group-1.db"), "cannot read and write"),
-    (lambda node: (node.data / "identity.json").unlink(), "no identity.json"),
     (lambda node: node.set_inodes(1_000_000, 9_999), "fewer than 10,000 free inodes"),
     (lambda node: node.set_inodes(200, 63), "fewer than 64 free inodes"),
 ]
@@ -113,6 +110,7 @@ FAULTS: list[tuple[Callable[[Running], object], str]] = [
 async def test_a_fault_is_a_warning_with_its_reason(clock, fault, reason, tmp_path, monkeypatch):
     async with running(tmp_path, clock, monkeypatch) as node:
         fault(node)
+        node.storage.files.inspect()
         await clock.sleep(REPORTED_WITHIN_S)
         (found,) = node.checks.findings()
         assert (found.kind, found.warning) == ("would_not_restart", True)
@@ -155,33 +153,10 @@ async def test_the_work_of_a_healthy_node_causes_no_warning_and_no_check(clock, 
         assert not list(node.checks.findings()) and restart_errors.call_count == 1
 
 
-def replace_with_copy(file: Path) -> None:
-    Path(shutil.copy(file, file.with_suffix(".copy"))).replace(file)
-
-
-LOSSES: dict[str, Callable[[Path], object]] = {
-    "the oldest segment": lambda data: min(data.glob("log/*")).unlink(),
-    "the log": lambda data: shutil.rmtree(data / "log"),
-    "a store": lambda data: (data / "group-1.db").unlink(),
-    "a WAL": lambda data: (data / "group-1.db-wal").unlink(),
-    "a replaced segment": lambda data: replace_with_copy(max(data.glob("log/*"))),
-    "everything": shutil.rmtree,
-}
-
-
-@pytest.mark.scaled
-@pytest.mark.parametrize("loss", LOSSES)
 @virtual_time
-async def test_lost_files_degrade_the_node_which_keeps_working(clock, loss, tmp_path, monkeypatch):
+async def test_lost_files_cause_no_advice_to_replace_the_node_before_a_backup(clock, tmp_path, monkeypatch):
     async with running(tmp_path, clock, monkeypatch) as node:
-        node.write(range(1, 20))
-        LOSSES[loss](node.data)
+        shutil.rmtree(node.data / "log")
+        node.storage.files.inspect()
         await clock.sleep(REPORTED_WITHIN_S)
-        (found,) = node.checks.findings()
-        assert (found.kind, found.warning) == ("files_deleted", False)
-        assert "Take a backup now" in found.message and "restart no node" in found.message
-
-        assert len(node.log.read_group(1).entries) == 19
-        node.write(range(20, 40))
-        node.log.truncate(1, 38)
-        assert node.store.checkpoint() == 0
+        assert not list(node.checks.findings())

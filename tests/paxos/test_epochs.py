@@ -102,7 +102,7 @@ def test_a_voter_that_is_behind_its_epoch_probes_instead_of_campaigning(
     assert sent(replica) == [Send(peer, Probe(OPENING, decided_through)) for peer in (2, 3, 4)]
 
 
-def test_a_founder_without_a_store_sends_no_probe_because_older_releases_do_not_know_it() -> None:
+def test_a_founder_without_a_store_sends_no_probe() -> None:
     replica = start(FIRST, Durable(OLD, 5))
     replica.resign(0.0)
     replica.tick(10.0)

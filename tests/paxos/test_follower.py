@@ -8,37 +8,28 @@ from ostraka_server.paxos.messages import HeartbeatAck
 from ostraka_server.values import Ballot, Entry
 
 BALLOT = Ballot(1, 1, 1)
-SYNC_S = 0.35
 
 
 def send(follower, *slots, nonce=1, payload=b"a"):
     return [entry.slot for entry in follower.take([Entry(slot, BALLOT, payload) for slot in slots], nonce)]
 
 
-def acknowledge(follower, nonce, *, has=0, decided=0, is_syncing=False, now=0.0):
-    follower.acknowledged(HeartbeatAck(BALLOT, nonce, has, is_syncing=is_syncing), decided, now)
+def acknowledge(follower, nonce, *, has=0, decided=0, is_syncing=False):
+    follower.acknowledged(HeartbeatAck(BALLOT, nonce, has, is_syncing=is_syncing), decided)
     return list(follower.in_flight)
 
 
 def test_only_a_later_heartbeat_of_a_follower_that_is_not_syncing_proves_a_loss():
-    follower = Follower(0, SYNC_S)
+    follower = Follower(0)
     send(follower, 1, nonce=1)
     send(follower, 2, nonce=3)
-    assert acknowledge(follower, 1, now=10.0) == [1, 2]
-    assert acknowledge(follower, 2, now=20.0, is_syncing=True) == [1, 2]
-    assert acknowledge(follower, 3, now=20.0) == [2]
-
-
-def test_an_older_release_gets_time_to_sync():
-    follower = Follower(0, SYNC_S)
-    send(follower, 1)
-    assert acknowledge(follower, 2, is_syncing=None, now=1.0) == [1]
-    assert acknowledge(follower, 3, is_syncing=None, now=1.3) == [1]
-    assert acknowledge(follower, 4, is_syncing=None, now=1.4) == []
+    assert acknowledge(follower, 1) == [1, 2]
+    assert acknowledge(follower, 2, is_syncing=True) == [1, 2]
+    assert acknowledge(follower, 3) == [2]
 
 
 def test_a_vote_proves_the_loss_of_the_entries_that_were_sent_before_it():
-    follower = Follower(0, SYNC_S)
+    follower = Follower(0)
     send(follower, 1, 2, 3)
     follower.voted([2])
     assert list(follower.in_flight) == [3]
@@ -49,7 +40,7 @@ def test_a_vote_proves_the_loss_of_the_entries_that_were_sent_before_it():
 
 
 def test_a_heartbeat_that_overtakes_entries_causes_neither_a_retransmission_nor_a_fetch():
-    follower = Follower(0, SYNC_S)
+    follower = Follower(0)
     send(follower, 1)
     follower.overtaken_nonce = 2
     assert (acknowledge(follower, 2, decided=1), follower.fetch_through(1, 1)) == ([1], None)
@@ -57,7 +48,7 @@ def test_a_heartbeat_that_overtakes_entries_causes_neither_a_retransmission_nor_
 
 
 def test_a_slow_follower_gets_one_gap_which_it_fetches():
-    follower = Follower(0, SYNC_S)
+    follower = Follower(0)
     quarter = bytes(AHEAD_BYTES_MAX // 4)
     assert send(follower, 1, 2, 3, 4, 5, payload=quarter) == [1, 2, 3, 4]
 
@@ -72,6 +63,6 @@ def test_a_slow_follower_gets_one_gap_which_it_fetches():
 
 
 def test_a_follower_that_is_far_behind_gets_no_entries_that_it_would_discard():
-    follower = Follower(AHEAD_ENTRIES_MAX, SYNC_S)
+    follower = Follower(AHEAD_ENTRIES_MAX)
     acknowledge(follower, 1, has=0, decided=AHEAD_ENTRIES_MAX)
     assert send(follower, AHEAD_ENTRIES_MAX + 1) == []

@@ -142,9 +142,7 @@ def test_emptied_directory_is_rejected_with_a_remedy(stage: FormationStage) -> N
         member.receive(emptied("b"))
     assert member.announcement == announcement("a", stage), "undisturbed"
     newcomer = Formation(emptied("b"), frozenset(NODES))
-    with pytest.raises(
-        FormationError, match=r"directory of node 'b' is new(.|\n)*--without b`.*`ostraka node replace b`"
-    ):
+    with pytest.raises(FormationError, match=r"directory of node 'b' is new(.|\n)*`ostraka node replace b`"):
         newcomer.receive(announcement("a", stage))
 
 

@@ -12,7 +12,7 @@ from itertools import product
 
 import pytest
 
-from ostraka._shared.batches import batches_by_size
+from ostraka._util.batches import batches_by_size
 from ostraka_server.epochs import Configuration, encode_seal
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.paxos import messages as m

@@ -111,6 +111,24 @@ def test_a_transfer_outlasts_the_syncs_of_the_pending_proposals():
     assert leaders(group) == [2]
 
 
+def test_proposals_resume_while_the_target_of_a_transfer_syncs_its_promise():
+    group = led_group()
+    leader = group.members[1]
+    group.members[2].held = True
+    leader.up.transfer(2, group.now)
+    leader.iterate(group.now)
+    group.elapse(TIMEOUT_S + 2 * DEFAULTS.heartbeat_s, delivering=True)
+
+    slot = leader.up.propose(b"a", group.now)
+    leader.iterate(group.now)
+    group.elapse(3 * TIMEOUT_S, delivering=True)
+    assert (leaders(group), leader.up.decided_through) == ([1], slot)
+
+    release(group, group.members[2])
+    group.elapse(2 * DEFAULTS.heartbeat_s, delivering=True)
+    assert (leaders(group), group.members[2].up.decided_through) == ([2], slot + 1)
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_a_yielding_leader_soon_asks_every_remaining_candidate_however_the_others_change(seed):
     random = Random(seed)

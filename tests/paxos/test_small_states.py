@@ -71,8 +71,8 @@ def test_a_fetch_gets_the_slots_up_to_the_next_one_that_the_follower_probably_ha
     slots = range(1, 5)
     for states in product(("unsent", "voted", "in flight"), repeat=len(slots)):
         state_of = dict(zip(slots, states, strict=True))
-        follower = Follower(0, 0.35)
-        follower.acknowledged(HeartbeatAck(BALLOT, 1, 0, is_syncing=False), 0, 0.0)
+        follower = Follower(0)
+        follower.acknowledged(HeartbeatAck(BALLOT, 1, 0, is_syncing=False), 0)
         for state in "voted", "in flight":
             sent = [slot for slot in slots if state_of[slot] == state]
             follower.take([Entry(slot, BALLOT, b"a") for slot in sent], 2)
@@ -89,9 +89,9 @@ def test_a_fetch_gets_the_slots_up_to_the_next_one_that_the_follower_probably_ha
 @pytest.mark.parametrize("missing", [0, 1, 2, AHEAD_ENTRIES_MAX // 2, AHEAD_ENTRIES_MAX // 2 + 1, AHEAD_ENTRIES_MAX])
 def test_a_paused_follower_gets_entries_again_once_it_lacks_at_most_half_of_the_limit(missing):
     decided = AHEAD_ENTRIES_MAX
-    follower = Follower(0, 0.35)
+    follower = Follower(0)
     assert not follower.take([Entry(decided + 1, BALLOT, b"a")], 1)
 
-    follower.acknowledged(HeartbeatAck(BALLOT, 2, decided - missing, is_syncing=False), decided, 0.0)
+    follower.acknowledged(HeartbeatAck(BALLOT, 2, decided - missing, is_syncing=False), decided)
     taken = follower.take([Entry(decided + 2, BALLOT, b"a")], 3)
     assert bool(taken) == (missing <= AHEAD_ENTRIES_MAX // 2)

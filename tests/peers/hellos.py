@@ -85,6 +85,7 @@ class Greeter:
             node=own.node,
             data_dir=Disk.path,
             listen_client=Address(own.node, 7401),
+            require_tls=False,
             listen_replica=Address(own.node, 7501),
             log=Log(segment_bytes=256 << 10),
             paxos=Paxos(window_bytes=64 << 10),

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from ostraka._shared.waiting import within
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
+from ostraka._util.waiting import within
 from ostraka_server.config import Address
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import PeerRejected
@@ -42,9 +42,6 @@ class Handler:
 
     def is_peer(self, peer: NodeRecord) -> bool:
         return peer.name not in self.rejects
-
-    def must_identify(self, node: str) -> bool:
-        return False
 
     def on_connected(self, node: str, address: Address) -> None: ...
 

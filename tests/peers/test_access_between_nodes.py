@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from ostraka._client.check import check_shards
-from ostraka.cli.commands.operations.recover import RECOVER
+from ostraka._cli.commands.operations.recover import RECOVER
+from ostraka._transport import DESCRIBE_CLUSTER, TransportError
+from ostraka.backup._replica_checks import check_shards
 from ostraka.errors import Status
-from ostraka.transport import DESCRIBE_CLUSTER, TransportError
 from ostraka.v1.backup_pb2 import DescribeClusterResponse
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse
 from ostraka.v1.recovery_pb2 import RecoverRequest

@@ -89,7 +89,18 @@ def test_the_time_is_the_median_of_all_clocks_until_their_reports_expire(count):
         assert own.unix_ms() == nodes.true_ms + errors_ms[0]
 
 
-def test_a_report_of_an_older_release_measures_nothing():
+@pytest.mark.parametrize("error_ms", [1500, 7000, -7000])
+def test_a_clock_that_is_proven_to_be_wrong_by_seconds_is_replaced_by_the_median(error_ms):
+    nodes = Nodes(n1=0, n2=0, n3=error_ms).exchange()
+    assert [offsets.unix_ms() for offsets in nodes.of.values()] == [nodes.true_ms] * 3
+
+
+def test_delayed_reports_do_not_move_the_time():
+    nodes = Nodes(n1=0, n2=0, n3=0).exchange(delay_s=5)
+    assert nodes.of["n1"].unix_ms() == nodes.true_ms
+
+
+def test_a_report_without_a_time_measures_nothing():
     offsets = Nodes(n1=0).of["n1"]
     offsets.receive(SimpleNamespace(name="n2"), Report())
     assert offsets.offsets_ms() == {}

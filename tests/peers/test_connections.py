@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
-from ostraka._shared.waiting import within
+from ostraka._util.waiting import within
 from ostraka_server.config import Address
 from ostraka_server.paxos.formation import PeerRejected
-from ostraka_server.peers import connection
+from ostraka_server.peers import connection, send_queue
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, FrameReader, encode
 from ostraka_server.wire.replica_pb2 import Frame, Hello, Identity
@@ -54,16 +54,36 @@ async def ended(reader: asyncio.StreamReader) -> None:
 @on_loop
 async def test_a_hello_comes_first_and_messages_follow_in_order() -> None:
     two, two_peers, address = await listening("n2")
-    _, one_peers = connected("n1", address)
-    await two.until(lambda: bool(two.hellos))
-    assert one_peers.is_reachable("n2")
+    one, one_peers = connected("n1", address)
+    await one.until(lambda: bool(one.hellos))
+    assert two.hellos and one_peers.is_reachable("n2")
     one_peers.send("n2", [b"a", b"b"])
     one_peers.send("n2", [b"c"])
     await two.until(lambda: len(two.messages) == 3)
     assert two.messages == [("n1", b"a"), ("n1", b"b"), ("n1", b"c")]
-    assert (one_peers.frames_sent, one_peers.frames_dropped) == (3, 0)
-    assert two_peers.frames_received == 3
+    # The Hello is followed by a probe of the round trip, and by the acknowledgement of the peer's probe.
+    assert (one_peers.frames_sent, one_peers.frames_dropped) == (5, 0)
+    assert two_peers.frames_received == 5
     assert 0 < one_peers.bytes_sent == two_peers.bytes_received
+    await one_peers.close()
+    await two_peers.close()
+
+
+@on_loop
+async def test_a_dialer_tries_again_after_an_internal_error() -> None:
+    two, two_peers, address = await listening("n2")
+    one, one_peers = connected("n1", address)
+    failures = [RuntimeError("a bug")]
+    hello = one.hello
+
+    def fail_once() -> Hello:
+        if failures:
+            raise failures.pop()
+        return hello()
+
+    one.hello = fail_once
+    await two.until(lambda: bool(two.hellos))
+    assert not failures
     await one_peers.close()
     await two_peers.close()
 
@@ -87,14 +107,14 @@ async def test_nonparticipating_peer_gets_only_hellos() -> None:
 @on_loop
 async def test_messages_that_exceed_one_frame_are_sent_in_several() -> None:
     two, two_peers, address = await listening("n2")
-    _, one_peers = connected("n1", address)
-    await two.until(lambda: bool(two.hellos))
+    one, one_peers = connected("n1", address)
+    await one.until(lambda: bool(one.hellos))
     large = bytes(FRAME_BYTES_MAX // 2)  # A promise that lists all accepted entries can be this large.
     messages = [b"small", b"small", large, large]
-    one_peers.send("n2", messages)
-    await two.until(lambda: len(two.messages) == len(messages))
+    with patch.object(send_queue, "QUEUED_BYTES_MAX", 2 * FRAME_BYTES_MAX):
+        one_peers.send("n2", messages)
+    await two.until(lambda: len(two.messages) == len(messages))  # The receiver rejects a frame above the limit.
     assert [message for _, message in two.messages] == messages
-    assert one_peers.frames_sent == 1 + 3, "the Hello comes first"
     await one_peers.close()
     await two_peers.close()
 
@@ -124,11 +144,12 @@ async def test_hello_is_sent_again_when_the_formation_advances() -> None:
 @on_loop
 async def test_lost_connection_is_reopened_and_begins_with_a_hello() -> None:
     two, two_peers, address = await listening("n2")
-    _, one_peers = connected("n1", address)
-    await two.until(lambda: bool(two.hellos))
+    one, one_peers = connected("n1", address)
+    await one.until(lambda: bool(one.hellos))
     for incoming in tuple(two_peers.incoming):
         incoming.close()
-    await two.until(lambda: len(two.hellos) == 2)
+    await one.until(lambda: len(one.hellos) == 2)
+    assert len(two.hellos) == 2
     one_peers.send("n2", [b"after"])
     await two.until(lambda: bool(two.messages))
     await one_peers.close()
@@ -220,7 +241,7 @@ async def test_the_connection_to_a_peer_that_does_not_read_is_closed_to_bound_me
     taken = [link.write(frame) for _ in range(20)]
     assert taken == sorted(taken, reverse=True)
     assert stuck.is_aborted and not taken[-1]
-    assert stuck.waiting == link.buffered_bytes <= connection.UNSENT_BYTES_MAX + len(frame)
+    assert stuck.waiting <= connection.UNSENT_BYTES_MAX + len(frame)
 
 
 @on_loop
@@ -282,20 +303,6 @@ def test_a_probe_names_the_protocol_of_a_wrong_port(response: bytes, why: str) -
     asyncio.run(main())
 
 
-@on_loop
-async def test_only_a_release_that_reads_responses_gets_one() -> None:
-    two, two_peers, address = await listening("n2")
-    for level in (0, 9, 10):
-        _, writer = await asyncio.open_connection(*address)
-        hello = Hello(self=Identity(node="n1"), feature_level=level, receiver="n2" if level == 10 else "")
-        writer.write(encode(Frame(hello=hello, messages=[b"a"], sequence=7)))
-        await two.until(lambda: bool(two.messages))
-        two.messages.clear()
-        assert two_peers.frames_sent == (level == 10)
-        writer.close()
-    await two_peers.close()
-
-
 @virtual_time
 async def test_a_removed_peer_may_finish_requests_but_its_messages_are_ignored(clock: VirtualClock) -> None:
     handler, serve, transport = Handler("n2"), Mock(), Mock(spec=asyncio.Transport)
@@ -304,7 +311,7 @@ async def test_a_removed_peer_may_finish_requests_but_its_messages_are_ignored(c
     peers = Peers(handler, serve, {}, clock)
     incoming = connection.Incoming(peers)
     incoming.connection_made(transport)
-    incoming.data_received(encode(Frame(hello=Handler("n1").hello())))
+    incoming.data_received(encode(Frame(hello=Hello(self=Identity(node="n1"), receiver="n2"))))
     handler.rejects.add("n1")
     peers.refresh()
     for frame in (Frame(hello=Handler("n1").hello()), Frame(messages=[b"a"], sequence=7), Frame(requests=[{"id": 1}])):

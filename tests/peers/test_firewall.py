@@ -6,10 +6,10 @@ import logging
 
 import pytest
 
-from ostraka._client.check import check_shards
-from ostraka.cli.node_changes import Change
+from ostraka._cli.node_changes import Change
+from ostraka._transport import TransportError
+from ostraka.backup._replica_checks import check_shards
 from ostraka.errors import Status, to_wire
-from ostraka.transport import TransportError
 from ostraka.txn import Put
 from ostraka_server.config import Placement
 from tests.simulation.stack.helpers.placement import settled, sharded

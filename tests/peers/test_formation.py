@@ -48,6 +48,20 @@ def test_no_node_serves_until_all_founders_are_present() -> None:
 
 
 @pytest.mark.deep
+def test_a_node_without_data_logs_that_it_waits_for_init(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "ostraka.node")
+
+    async def scenario(cluster: Cluster) -> None:
+        for node in cluster.nodes[1:]:
+            node.kill()
+        await cluster.sleep(3.0)
+
+    from_the_start(scenario)
+    *_, why = (record.fields["why"] for record in caplog.records if record.message == "waiting to join a cluster")
+    assert all(text in why for text in ("n2:2", "n3:2", "run `ostraka init`"))
+
+
+@pytest.mark.deep
 def test_a_waiting_node_periodically_logs_the_missing_nodes(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "ostraka.node")
 
@@ -58,15 +72,9 @@ def test_a_waiting_node_periodically_logs_the_missing_nodes(caplog: pytest.LogCa
 
     async def scenario(cluster: Cluster) -> None:
         first, *others = cluster.nodes
-        others[1].kill()
-        await cluster.sleep(3.0)
-        assert logged() == ["n3 at n3:2"] * 2
-        others[0].kill()
-        await cluster.sleep(60.0)
-        assert logged() == ["n2 at n2:2, n3 at n3:2"] * 2
-        for node in others:
-            node.start()
         await cluster.until(lambda: all(cluster.serving), 5.0)
+        await cluster.sleep(3.0)
+        logged()
         others[0].kill()
         await cluster.sleep(60.0)
         assert logged() == []

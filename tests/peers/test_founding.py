@@ -1,4 +1,4 @@
-"""`ostraka init` forms a cluster of nodes that have `members` and `join`, with whole nodes on virtual time."""
+"""`ostraka init` forms a cluster of the nodes in `members`, with whole nodes on virtual time."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
+from ostraka._protocol.health.verdict import verdict_without_survey
 from ostraka.aio import Client
-from ostraka.errors import ChangeRejected, Retryable
+from ostraka.errors import ChangeRejected, NodeNotReady, OstrakaError, Retryable
 from ostraka_server.config import Address, Member
-from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.levels import HIGHEST, MINIMUM
 from ostraka_server.paxos.formation import FormationStage
 from tests.peers.whole_nodes import readyz, scenario
 from tests.simulation.stack.checkers.observer import Watch
@@ -20,10 +21,10 @@ from tests.simulation.stack.simulator.host import Host
 
 
 def founders(cluster: Cluster, names: str = "abc", **others: Any) -> list[Host]:
-    """Start empty nodes that list each other in both settings."""
+    """Start empty nodes that list each other in `members`."""
     cluster.watch = Watch(cluster.trace)  # The checkers follow one cluster.
     members = tuple(Member(name, Address(name, 2), Address(name, 1)) for name in names)
-    settings = {"members": members, "join": tuple(each.replica_address for each in members), **others}
+    settings = {"members": members, "join": (), **others}
     return [cluster.join(name, **settings) for name in names]
 
 
@@ -54,6 +55,10 @@ def test_init_forms_the_cluster_once(names: str) -> None:
         assert stages(hosts) == {FormationStage.FORMATTED}
         assert "run `ostraka init`" in readyz(hosts[0])
         client = client_of(cluster, hosts[0])
+        with pytest.raises(NodeNotReady, match="run `ostraka init`") as raised:
+            await client.get("key")
+        assert "run `ostraka init`" in verdict_without_survey(raised.value).problems[0]
+
         first = await client.init_cluster()
         assert (first.changed, first.founders) == (True, list(names))
         levels = {group.machine.level for group in hosts[0].up.replicas.groups.values()}
@@ -152,8 +157,7 @@ async def test_the_formation_continues_after_the_node_that_began_it_has_crashed(
     ("settings", "problem"),
     [
         ({"cluster": "other"}, "belongs to 'other'"),
-        ({"join": ()}, "set join on all founders"),
-        ({"node": "x"}, "members lists node b at b:2, but found x"),
+        ({"node": "x", "join": (Address("a", 2),)}, "members lists node b at b:2, but found x"),
     ],
 )
 def test_init_explains_a_founder_with_other_settings(settings: dict[str, Any], problem: str) -> None:
@@ -172,10 +176,11 @@ def test_init_explains_a_founder_with_other_settings(settings: dict[str, Any], p
 @scenario
 async def test_init_needs_the_node_in_members_and_a_release_that_supports_it(cluster: Cluster) -> None:
     one, old = founders(cluster, "ab")
-    old.up.node.handshake.contributors.append(lambda hello: setattr(hello, "feature_level", Level.MEMBERSHIP))
-    with pytest.raises(ChangeRejected, match=r"node b runs a release before 0\.4"):
-        await client_of(cluster, one).init_cluster()
-    outsider = cluster.join("x", join=one.config.join)
+    old.up.node.handshake.contributors.append(lambda hello: setattr(hello, "feature_level", MINIMUM - 1))
+    with pytest.raises(OstrakaError, match=r"node b runs release 0\.8"):
+        await client_of(cluster, one).init_cluster(timeout=2.0)
+    assert stages([one, old]) == {FormationStage.FORMATTED}
+    outsider = cluster.join("x", through=[one])
     with pytest.raises(ChangeRejected, match="members of node x does not list that node"):
         await client_of(cluster, outsider).init_cluster()
     assert "ostraka init" not in readyz(outsider)

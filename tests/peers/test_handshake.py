@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import permutations
 from typing import Any
 
 import pytest
 
 from ostraka_server.config import Address, Member
+from ostraka_server.levels import HIGHEST, MINIMUM, Level
 from ostraka_server.membership.directory import Contact, Directory, State
-from ostraka_server.paxos.formation import FormationError, FormationStage, Identity, PeerRejected
+from ostraka_server.paxos.formation import FormationStage, Identity, PeerRejected
 from ostraka_server.peers.admission import hellos, joining
 from ostraka_server.peers.admission.applicants import APPLICANTS_MAX
 from ostraka_server.peers.admission.identities import first_directory, record_of
 from ostraka_server.peers.connection import NotAdmitted
-from ostraka_server.wire.replica_pb2 import Hello
+from ostraka_server.wire.replica_pb2 import RECORDED, Hello
 from tests.peers.hellos import DIRECTORY, FOUNDERS, MEMBERS, Greeter, founder, hello_of, identity, joiner
 
 N1, N2, N3 = FOUNDERS
@@ -105,8 +107,6 @@ def test_the_newer_node_gets_the_name_during_a_replacement() -> None:
 @pytest.mark.parametrize(
     ("hello", "problem"),
     [
-        (hello_of(identity(5), (), feature_level=9), "too old: it runs release 0.2"),
-        (hello_of(identity(5), (), feature_level=0), "too old: it runs release 0.1"),
         (hello_of(Identity("n5", ((0, 2), (1, 5))), ()), "has the ID of another node"),
         (hello_of(identity(5), (), client_address="0.0.0.0:1"), "advertises an invalid address"),
         (hello_of(identity(5), (), problem="two\nclusters"), "two clusters"),
@@ -148,26 +148,46 @@ def test_a_node_that_finds_two_clusters_joins_neither_until_one_is_gone() -> Non
     assert node.handshake.levels.formed_with == 4, "joining must not finish a later upgrade"
 
 
-@pytest.mark.parametrize("has_join", [False, True])
-@pytest.mark.parametrize("release", [0, 9, 10])
-def test_a_wiped_node_names_the_remedy_in_a_cluster_below_level_10(release: int, has_join: bool) -> None:
-    wiped = identity(7, "n3")
-    node = joiner(wiped) if has_join else Greeter(wiped, FormationStage.FORMATTED)
-    rejection(node, hello_of(N1, feature_level=release, cluster_level=min(release, 9)))
-    must_stop = release < 10 and not has_join
-    assert [type(each) for each in node.failures] == [FormationError] * must_stop
-    message = str(node.failures[0]) if must_stop else waits_for(node)
-    assert "`ostraka upgrade --finish --without n3`" in message
-    assert "`ostraka node replace n3`" in message
+def test_an_applicant_below_the_level_of_the_cluster_is_listed_with_its_release() -> None:
+    node = founder()
+    node.handshake.levels.raise_cluster_level(HIGHEST)
+    assert "too old: it runs release 0.9" in rejection(node, hello_of(identity(5), (), feature_level=MINIMUM))
+    assert "too old" in node.roster.applicants["n5"].problem
 
 
-def test_wiped_founders_do_not_form_a_cluster_after_one_has_found_the_running_one() -> None:
-    one, two = (Greeter(each, FormationStage.FORMATTED) for each in OTHER_FOUNDERS[:2])
-    rejection(one, hello_of(identity(4), directory=DIRECTORY.encode()))
-    two.handshake.on_hello(hello_of(OTHER_FOUNDERS[2], ()))
-    assert "only joins" in rejection(two, one.handshake.hello())
-    rejection(one, two.handshake.hello())
-    assert {node.disk.announcement.stage for node in (one, two)} == {FormationStage.FORMATTED}
+@pytest.mark.parametrize("is_formed", [False, True])
+@pytest.mark.parametrize(("level", "release"), [(0, "0.1"), (9, "0.2"), (MINIMUM - 1, "0.8")])
+def test_nothing_is_learned_from_a_node_before_the_previous_release(level: int, release: str, is_formed: bool) -> None:
+    node = founder() if is_formed else Greeter(N1, FormationStage.FORMATTED)
+    before = node.handshake.hello()
+
+    why = rejection(node, hello_of(FOUNDERS[1], feature_level=level, directory=DIRECTORY.encode()))
+    assert why == (
+        f"node n2 runs release {release}, but release 0.10 works only with nodes of release 0.9 or later: either "
+        "upgrade all nodes to release 0.9 first, or stop all nodes and install release 0.10 on each of them"
+    )
+    assert (node.handshake.hello(), node.failures) == (before, [])
+
+
+def test_a_hello_requests_the_minimum_level_without_claiming_that_the_cluster_has_it() -> None:
+    """An older node would exit if it learned of a level that it does not support, although its data is intact."""
+    hello = founder().handshake.hello()
+    assert (hello.asked_level, hello.cluster_level, hello.sends_reports) == (MINIMUM, Level.FIRST, True)
+
+
+def test_a_wiped_founder_takes_no_part_in_a_formation_that_lists_its_former_directory() -> None:
+    node = Greeter(identity(7, "n3"), FormationStage.FORMATTED)
+    hello = hello_of(N1)
+    hello.stage = RECORDED
+    rejection(node, hello)
+    assert node.disk.announcement.stage is FormationStage.FORMATTED
+
+
+def test_empty_nodes_that_all_hear_from_each_other_form_no_cluster() -> None:
+    nodes = [Greeter(each, FormationStage.FORMATTED) for each in OTHER_FOUNDERS]
+    for sender, receiver in permutations(nodes, 2):
+        assert "has not been admitted" in rejection(receiver, sender.handshake.hello())
+    assert {node.disk.announcement.stage for node in nodes} == {FormationStage.FORMATTED}
 
 
 def test_a_founder_that_missed_the_end_of_the_formation_learns_it_from_a_later_node() -> None:
@@ -218,11 +238,3 @@ def test_a_hello_that_removes_its_sender_is_adopted_and_rejected() -> None:
     with pytest.raises(NotAdmitted, match="was removed from the cluster"):
         node.handshake.on_hello(hello_of(identity(4), directory=with_n4(state=State.REMOVED)))
     assert (node.roster.directory.version, node.roster.applicants) == (2, {})
-
-
-def test_a_stranger_with_the_name_of_a_connected_older_peer_does_not_cut_that_peer_off() -> None:
-    node = founder()
-    rejection(node, hello_of(identity(9, "n2"), ()))
-    assert node.handshake.must_identify("n2"), "the connection may lead to the stranger"
-    node.connected.add("n2")
-    assert not node.handshake.must_identify("n2"), "an older release never responds to a Hello"

@@ -50,7 +50,6 @@ async def test_an_admitted_node_joins_and_a_node_that_was_down_accepts_it(cluste
     await admit(cluster, new)
     await cluster.until(lambda: new.serves and are_linked(one, two, new), 2.0)
     assert new.up.replicas.cluster == one.up.replicas.cluster
-    assert own(new).id in one.up.node.roster.with_join
     assert not problems(one)
     one.kill()
     two.kill()
@@ -141,21 +140,16 @@ def test_both_sides_report_why_a_node_cannot_be_admitted(settings: dict[str, Any
 
 @pytest.mark.deep
 @scenario
-async def test_nodes_with_join_never_form_a_cluster(cluster: Cluster) -> None:
+async def test_empty_nodes_say_why_they_wait(cluster: Cluster) -> None:
     members = tuple(Member(name, Address(name, 2), Address(name, 1)) for name in "ab")
     join = (Address("a", 2), Address("b", 2))
-    one, other = (cluster.join(name, members=members, join=join) for name in "ab")
+    one, _ = (cluster.join(name, members=members, join=join) for name in "ab")
     await cluster.sleep(5.0)
     assert readyz(one) == (
-        "node a has not found a running cluster to join (a:2: this is the node's own address; "
-        "b:2: node b does not belong to a running cluster either): to form a new, empty cluster, run `ostraka init`"
+        "node a has no data, and has not found a running cluster to join (a:2: this is the node's own address; "
+        "b:2: node b does not belong to a running cluster either): if it has had data, check its data directory and "
+        "its volume; to form a new, empty cluster, run `ostraka init`"
     )
-    other.kill()
-    other.config = replace(other.config, join=())
-    other.start()
-    await cluster.sleep(5.0)
-    assert "node b is still forming a new cluster" in readyz(one)
-    assert {host.up.node.handshake.announcement.stage for host in (one, other)} == {FormationStage.FORMATTED}
 
 
 @pytest.mark.deep

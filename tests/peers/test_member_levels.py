@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka_server.levels import HIGHEST, UnknownLevel
+from ostraka_server.levels import HIGHEST, MINIMUM, UnknownLevel
 from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers.admission.member_levels import MemberLevels, SupportedLevel
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.rigs.clocks import ManualClock
 
-OLD = Hello()
-"""The Hello of a release that has no feature levels."""
+OLD = Hello(feature_level=MINIMUM)
 
 
 def hello(known: int = HIGHEST, cluster: int = 4, asked: int = 0) -> Hello:
@@ -28,17 +27,15 @@ def test_node_records_since_when_a_peer_supports_its_level() -> None:
     assert levels.known == {"n1": SupportedLevel(HIGHEST, 100.0), "n2": SupportedLevel(HIGHEST, 110.0)}
     clock.advance(10.0)
     levels.receive_hello("n2", OLD)
-    assert levels.known["n2"] == SupportedLevel(4, 130.0)
+    assert levels.known["n2"] == SupportedLevel(MINIMUM, 130.0)
 
 
 def test_peer_below_the_cluster_level_is_rejected_with_its_release() -> None:
     levels = MemberLevels("n1", ManualClock())
     levels.receive_hello("n2", OLD)
-    levels.raise_cluster_level(5)
+    levels.raise_cluster_level(HIGHEST)
     for attempt in (lambda: levels.reject_if_outdated("n2"), lambda: levels.receive_hello("n2", OLD)):
-        with pytest.raises(
-            PeerRejected, match=r"n2 runs release 0\.1, but .* upgraded to the release of feature level 5: install"
-        ):
+        with pytest.raises(PeerRejected, match=r"n2 runs release 0\.9, but .* upgraded to release 0\.10: install"):
             attempt()
     assert levels.outdated == {"n2"}
     levels.receive_hello("n2", hello())
@@ -49,7 +46,7 @@ def test_peer_below_the_cluster_level_is_rejected_with_its_release() -> None:
 def test_the_clusters_level_is_learned_from_others() -> None:
     levels = MemberLevels("n1", ManualClock())
     levels.receive_hello("n2", OLD)
-    levels.receive_hello("n3", hello(cluster=5))
+    levels.receive_hello("n3", hello(cluster=HIGHEST))
     assert levels.outdated == {"n2"}
 
 
@@ -68,4 +65,4 @@ def test_cluster_is_formed_at_the_level_that_all_nodes_support() -> None:
     assert levels.formed_with == HIGHEST
     levels.receive_hello("n3", OLD)
     levels.record_formation()
-    assert levels.formed_with == 4
+    assert levels.formed_with == MINIMUM

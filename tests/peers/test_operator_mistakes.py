@@ -9,9 +9,9 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka._health.verdict import Health, verdict_of
-from ostraka.cli.node_status import request_with_shards
-from ostraka.cli.survey import survey
+from ostraka._cli.node_status import request_with_shards
+from ostraka._cli.survey import survey
+from ostraka._protocol.health.verdict import Health, verdict_of
 from ostraka.errors import ChangeRejected
 from ostraka_server.config import Address, Member
 from tests.peers.whole_nodes import admit, are_linked, problems, readyz, scenario, status_page
@@ -136,6 +136,7 @@ def test_both_sides_report_a_data_directory_of_another_cluster(name: str, caplog
         foreign = cluster.join("f", cluster=name, join=(), members=(Member("f", Address("f", 2), Address("f", 1)),))
         foreign.kill()
         foreign.watch = Watch(cluster.trace)  # The checkers of one cluster must not see the other.
+        foreign.runs_init = True
         foreign.start()
         await cluster.until_serves(foreign)
         await foreign.stop()

@@ -12,21 +12,19 @@ HOUR_S = 3600
 
 
 class Pair:
-    """Two nodes with unrelated clocks. If `is_old`, n2 runs a release that sends no stamps."""
+    """Two nodes with unrelated clocks."""
 
-    def __init__(self, *, is_old=False):
+    def __init__(self):
         self.elapsed_s = 0.0
         self.wall_error_s = {"n1": 0, "n2": HOUR_S}
         self.parts = {}
         self.start("n1", uptime_s=5)
         self.start("n2", uptime_s=7000)
-        if is_old:
-            self.parts["n2"].pop()
 
     def start(self, name, uptime_s):
         clock = SimpleNamespace(now=lambda: uptime_s + self.elapsed_s)
         wall = SimpleNamespace(unix_ms=lambda: round(1000 * (1.8e9 + self.elapsed_s + self.wall_error_s[name])))
-        self.parts[name] = [ClockOffsets(name, clock, wall), RoundTrips(name, clock, wall)]
+        self.parts[name] = [ClockOffsets(name, clock, wall), RoundTrips(name, clock)]
 
     def send(self, sender, receiver, delay_s):
         report = Report()
@@ -53,9 +51,8 @@ def test_one_exchange_measures_the_round_trip_whatever_the_wall_clocks_do(round_
     assert Pair().exchange(round_trip_s, jump_s=0.05) == pytest.approx(round_trip_s, abs=2e-6)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_longer_round_trip_counts_only_after_the_window_and_a_shorter_one_immediately(is_old):
-    pair = Pair(is_old=is_old)
+def test_a_longer_round_trip_counts_only_after_the_window_and_a_shorter_one_immediately():
+    pair = Pair()
     pair.exchange(0.04)
     while pair.elapsed_s < WINDOW_S:
         assert pair.exchange(0.2) == pytest.approx(0.04)
@@ -63,13 +60,6 @@ def test_a_longer_round_trip_counts_only_after_the_window_and_a_shorter_one_imme
     pair.elapsed_s += 1
     assert pair.exchange(0.4) == pytest.approx(0.2)
     assert pair.exchange(0.02) == pytest.approx(0.02)
-
-
-@pytest.mark.parametrize("jump_s", [HOUR_S, -HOUR_S])
-def test_a_jump_of_the_wall_clock_of_an_older_release_is_no_sample(jump_s):
-    pair = Pair(is_old=True)
-    assert pair.exchange(0.12, jump_s) is None
-    assert pair.exchange(0.12) == pytest.approx(0.12)
 
 
 def test_the_stamp_of_an_earlier_process_is_no_sample():

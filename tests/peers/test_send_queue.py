@@ -3,40 +3,45 @@
 from __future__ import annotations
 
 import itertools
-import socket
-import sys
-from types import SimpleNamespace
 
 import pytest
 
 from ostraka_server.peers import send_queue
 from ostraka_server.peers.frames import FrameReader, MalformedFrame
-from ostraka_server.peers.kernel_window import BACKLOG_BYTES_MIN, KernelWindow, unsent_in_kernel
 from ostraka_server.peers.send_queue import REQUESTS, Reassembler, SendQueue
-from ostraka_server.peers.send_window import QUEUE_S
 from ostraka_server.wire.replica_pb2 import Fragment, Frame
 from tests.rigs.clocks import ManualClock
 
 RATE = 2_000_000
+WINDOW_BYTES = 32 << 10
 
 
 class Link:
-    """A queue in front of a socket that sends `RATE` bytes per second to a peer that acknowledges nothing."""
+    """A queue and its window, which has a fixed size. The link carries `RATE` bytes per second."""
 
-    def __init__(self, *, may_fragment=True):
-        self.written_bytes = self.untransmitted_bytes = self.backlog_max = 0
+    def __init__(self):
+        self.backlog_bytes = self.backlog_max = 0
+        self.turn_bytes = WINDOW_BYTES // 4
         self.is_full = False
         self.frames = []
+        self.waiting = []
         self.clock = ManualClock()
-        self.queue = SendQueue(KernelWindow(self, self.clock), self.clock, itertools.count(1).__next__)
-        self.queue.may_fragment = may_fragment
+        self.queue = SendQueue(self, self.clock, itertools.count(1).__next__)
+
+    def fits(self, size):
+        return self.backlog_bytes + size <= WINDOW_BYTES
+
+    def has_room(self):
+        return self.fits(1)
+
+    def wait(self, on_room):
+        self.waiting = [on_room]
 
     def write(self, frame):
         if not self.is_full:
             self.frames += FrameReader().feed(frame)
-            self.written_bytes += len(frame)
-            self.untransmitted_bytes += len(frame)
-            self.backlog_max = max(self.backlog_max, self.untransmitted_bytes)
+            self.backlog_bytes += len(frame)
+            self.backlog_max = max(self.backlog_max, self.backlog_bytes)
         return not self.is_full
 
     def send(self, lane, *messages):
@@ -46,8 +51,10 @@ class Link:
 
     def run(self, seconds, step_s=0.002):
         for _ in range(round(seconds / step_s)):
-            self.untransmitted_bytes = max(0, self.untransmitted_bytes - round(RATE * step_s))
+            self.backlog_bytes = max(0, self.backlog_bytes - round(RATE * step_s))
             self.clock.advance(step_s)
+            if self.waiting:
+                self.waiting.pop()()
 
     def received(self):
         reassembler = Reassembler()
@@ -59,15 +66,8 @@ def test_a_large_message_fills_the_link_with_a_short_backlog():
     link = Link()
     link.send(1, bytes(RATE))
     link.run(1.02)
-    assert (link.received(), link.untransmitted_bytes, link.queue.queued_bytes) == ([bytes(RATE)], 0, 0)
-    assert link.backlog_max < 1.3 * QUEUE_S * RATE
-
-
-def test_long_iterations_of_the_event_loop_do_not_throttle_the_link():
-    link = Link()
-    link.send(1, bytes(2 * RATE))
-    link.run(2.0, step_s=0.1)
-    assert link.written_bytes > 0.7 * 2 * RATE
+    assert (link.received(), link.backlog_bytes, link.queue.queued_bytes) == ([bytes(RATE)], 0, 0)
+    assert link.backlog_max < 1.3 * WINDOW_BYTES
 
 
 def test_lanes_keep_their_order_and_overtake_each_other():
@@ -80,22 +80,12 @@ def test_lanes_keep_their_order_and_overtake_each_other():
     assert [frame.sequence for frame in link.frames] == list(range(1, len(link.frames) + 1))
 
 
-def test_an_older_release_gets_whole_frames_one_at_a_time():
-    link = Link(may_fragment=False)
-    link.send(1, bytes(200_000), bytes(200_000))
-    assert len(link.frames) == 1
-    link.run(0.2)
-    assert [list(frame.messages) for frame in link.frames] == [[bytes(200_000)]] * 2
-
-
-def test_nothing_bypasses_a_backlog_and_a_pause_resets_the_rate():
+def test_nothing_bypasses_a_backlog():
     link = Link()
     link.send(1, bytes(RATE // 2))
     assert not link.queue.may_bypass(1)
     link.run(0.51)
-    assert link.queue.may_bypass(BACKLOG_BYTES_MIN + 1)
-    link.run(0.5)
-    assert not link.queue.may_bypass(BACKLOG_BYTES_MIN + 1)
+    assert link.queue.may_bypass(1)
 
 
 def test_the_longest_lane_is_dropped_except_for_requests_and_a_frame_that_has_begun(monkeypatch):
@@ -123,13 +113,3 @@ def test_unfinished_frames_are_limited(monkeypatch, limit):
     assert reassembler.add(Fragment(lane=1, data=b"a")) is None
     with pytest.raises(MalformedFrame, match="unfinished"):
         reassembler.add(Fragment(lane=2, data=b"a"))
-
-
-def test_linux_reports_the_bytes_that_wait_for_a_peer_that_does_not_read():
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as sender:
-        transport = SimpleNamespace(get_extra_info={"socket": sender}.get)
-        assert unsent_in_kernel(transport) == 0
-        sender.setblocking(False)
-        written = sender.send(bytes(16 << 20))
-        assert (0 < unsent_in_kernel(transport) <= written) == (sys.platform == "linux")
-    assert unsent_in_kernel(transport) == 0

@@ -9,11 +9,9 @@ from unittest.mock import Mock
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.levels import Level
 from ostraka_server.peers import connection
 from ostraka_server.peers.connection import Incoming, Outgoing
 from ostraka_server.peers.connections import Peers
-from ostraka_server.peers.frames import FrameReader
 from ostraka_server.peers.send_window import PROBE_INTERVAL_S, RATE_KEPT_S, WINDOW_BYTES_MIN, SendWindow
 from ostraka_server.wire.replica_pb2 import Frame, Hello
 from tests.rigs.clocks import virtual_time
@@ -67,9 +65,9 @@ def serve(request, on_reply):
 
 
 class Link:
-    def __init__(self, clock, round_trip_s, level=Level.ACKNOWLEDGED_BYTES):
+    def __init__(self, clock, round_trip_s):
         handler = Mock(node="n2", sequence=lambda node: 1, on_messages=lambda *_: None)
-        handler.hello.return_value = Hello(feature_level=level)
+        handler.hello.return_value = Hello(cluster_name="c")
         handler.on_hello.return_value.name = "n2"
         peers = Peers(handler, serve, {}, clock)
         self.clock = clock
@@ -171,19 +169,6 @@ async def test_an_unused_window_shrinks(clock):
 
 
 @virtual_time
-async def test_an_older_release_gets_neither_marks_nor_fragments_of_responses(clock):
-    link = await connected(clock, 0.02, Level.RELEASE_0_6)
-    link.request(get())
-    await clock.sleep(0.1)
-    link.send()
-    there, back = (
-        [*FrameReader().feed(b"".join(data for _, data in each.in_flight))] for each in (link.there, link.back)
-    )
-    assert there and all(frame.HasField("fragment") for frame in there)
-    assert [len(frame.responses) for frame in back] == [1]
-
-
-@virtual_time
 async def test_too_many_waiting_responses_close_the_connection(clock, monkeypatch):
     monkeypatch.setattr(connection, "UNSENT_BYTES_MAX", 1.5 * len(VALUE))
     link = await connected(clock, 0.02)
@@ -197,6 +182,7 @@ async def test_too_many_waiting_responses_close_the_connection(clock, monkeypatc
 @virtual_time
 async def test_delayed_acknowledgements_do_not_look_like_a_faster_link(clock):
     window = SendWindow(lambda _: True, clock)
+    window.probe()
     frame = bytes(200_000)
     await clock.sleep(0.1)
     window.acknowledge(0)

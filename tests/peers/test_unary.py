@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
+from ostraka._transport import CONFIGURE_PLACEMENT
 from ostraka.errors import Status
-from ostraka.transport import CONFIGURE_PLACEMENT, STATUS
 from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.peers.unary import HEALTH_CHECK
 from tests.peers.whole_nodes import responder, scenario, send
-from tests.simulation.stack.simulator.cluster import Cluster, run
+from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.host import Host
 
 pytestmark = pytest.mark.simulation
@@ -76,21 +76,6 @@ async def test_a_third_node_relays_around_a_broken_link(cluster: Cluster) -> Non
     methods = record_client_port_calls(cluster)
     assert (await responder(cut_off, leader), await responder(leader, cut_off)) == (leader.name, cut_off.name)
     assert methods == []
-
-
-@pytest.mark.deep
-def test_a_node_of_an_older_release_is_called_on_its_client_port() -> None:
-    async def mixed(cluster: Cluster) -> None:
-        new, old, _ = cluster.nodes
-        new.kill()
-        new.older_release = False
-        new.start()
-        await cluster.until_serves(new)
-        await cluster.sleep(2.0)
-        methods = record_client_port_calls(cluster)
-        assert (await responder(new, old), methods) == (old.name, [STATUS.path])
-
-    run(mixed, older_releases=True)
 
 
 @pytest.mark.deep

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from ostraka.transport import STATUS, TransportError
+from ostraka._transport import STATUS, TransportError
 from ostraka.v1.cluster_pb2 import StatusResponse
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.status.overview import Overview

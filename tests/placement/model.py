@@ -34,7 +34,6 @@ class Model:
         directory = Directory.of_founders(nodes).with_nodes()
         self.directory = replace(directory, replication_factor=factor or directory.replication_factor)
         self.founders = [node.name for node in nodes]
-        self.with_join = {nodes[0].id}
         self.applicants: dict[str, Applicant] = {}
         self.voters = {group: frozenset(node.id for node in nodes) for group in range(shards + 1)}
         self.epochs = dict.fromkeys(self.voters, 1)
@@ -114,7 +113,7 @@ class Model:
 
     @property
     def changes(self) -> Changes:
-        return Changes(self.view(), self.applicants, self.founders, self.with_join)
+        return Changes(self.view(), self.applicants, self.founders)
 
     def store(self, change: Change) -> Change:
         """Store the directory of a change. The applicants stay listed, as they do until they expire."""

@@ -187,12 +187,10 @@ def test_a_change_warns_of_fewer_zones() -> None:
     assert "use a new node in zone c" in warning
 
 
-def test_a_change_warns_of_a_single_voter_and_of_founders_without_join() -> None:
+def test_a_change_warns_of_a_single_voter() -> None:
     model = Model(1)
-    model.with_join.clear()
     model.start("n2")
-    without_join, single_voter = model.changes.add("n2").warnings
-    assert "set `join`" in without_join
+    (single_voter,) = model.changes.add("n2").warnings
     assert "add a third node" in single_voter
 
 

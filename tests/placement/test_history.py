@@ -54,8 +54,8 @@ def test_the_short_absence_of_a_second_node_only_pauses_the_silence() -> None:
 
 def test_a_restarted_node_continues_from_the_shortest_silence_that_the_others_report() -> None:
     long, short = (Observer().watch(seconds + 1, down={4}) for seconds in (100, 50))
-    older_release, in_contact = Observations(unreachable=[4]), Observations()
-    assert Observer().watch(1, down={4}, reports=(long, short, older_release)).silence_ms == [50_000]
+    in_contact = Observations()
+    assert Observer().watch(1, down={4}, reports=(long, short)).silence_ms == [50_000]
     assert Observer().watch(1, down={4}, reports=(long, in_contact)).silence_ms == [0]
     witness = Observer()
     witness.watch(1, down=set())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 
@@ -12,7 +13,6 @@ from ostraka.errors import ChangeRejected
 from ostraka.txn import Get, Put, value
 from ostraka_server.config import Placement
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
-from ostraka_server.levels import HIGHEST
 from tests.simulation.stack.helpers.placement import (
     epochs,
     is_led,
@@ -23,8 +23,7 @@ from tests.simulation.stack.helpers.placement import (
     settled,
     sharded,
 )
-from tests.simulation.stack.helpers.upgrades import from_older_releases
-from tests.simulation.stack.helpers.upgrades import replace as install_release
+from tests.simulation.stack.helpers.upgrades import at_first_level
 from tests.simulation.stack.scenarios import scale_out
 from tests.simulation.stack.scenarios.scale_out import THREE, has_live_voters
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
@@ -243,15 +242,18 @@ def test_a_target_that_fails_during_the_copy_does_not_become_a_voter(mishap: str
     run(scenario, size=4, placement=THREE)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("size", [3, 5])
-def test_an_upgraded_cluster_moves_nothing_until_its_factor_is_changed(size: int) -> None:
+def test_a_cluster_from_before_the_node_directory_moves_nothing_until_its_factor_is_changed(size: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=10)
         await client.put("key", "value")
         for host in cluster.nodes:
-            await install_release(cluster, host)
-        await cluster.sleep(1.5)
-        assert await client.finish_upgrade() == HIGHEST
+            host.kill()
+        old_data.close()
+        for host in cluster.nodes:
+            host.start()
+
         await sharded(cluster, ["m"])
         await cluster.sleep(DEAD_AFTER_S + 1.0)
         assert set(epochs(cluster).values()) == {1}
@@ -260,4 +262,6 @@ def test_an_upgraded_cluster_moves_nothing_until_its_factor_is_changed(size: int
         await settled(cluster, client)
         assert [len(cluster.voters(number)) for number in cluster.watch.groups] == [size, 3, 3]
 
-    from_older_releases(scenario, size=size, placement=replace(IMPATIENT, stable_after_ms=0))
+    with ExitStack() as old_data:
+        old_data.enter_context(at_first_level())
+        run(scenario, size=size, placement=replace(IMPATIENT, stable_after_ms=0))

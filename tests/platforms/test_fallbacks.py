@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._shared.atomic_file import replacing
-from ostraka.cli import app
-from ostraka.clock import BootClock
+from ostraka._cli import app
+from ostraka._util.atomic_file import replacing
+from ostraka._util.clock import BootClock
 from ostraka_server import file_system
 from ostraka_server.disk.log.files import PosixDirectory
 
@@ -124,7 +124,7 @@ def test_einval_from_a_pipe_is_a_broken_pipe_on_windows(monkeypatch, pipe, platf
     def write(_: bytes) -> None:
         raise OSError(errno.EINVAL, "Invalid argument", filename)
 
-    monkeypatch.setattr("ostraka.cli.session.write", write)
+    monkeypatch.setattr("ostraka._cli.session.write", write)
     with monkeypatch.context() as patched:
         patched.setattr(sys, "stdout", pipe)
         patched.setattr(app, "sys", type("Sys", (), vars(sys) | {"platform": platform}))

@@ -16,7 +16,7 @@ from tests.platforms.imitation import MACOS, WINDOWS, imitating
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
-CLI = ("-m", "ostraka.cli")
+CLI = ("-m", "ostraka")
 Python = Callable[..., subprocess.CompletedProcess[bytes]]
 
 

@@ -13,9 +13,9 @@ import pytest
 
 import ostraka
 from ostraka import aio
-from ostraka._calls.batcher import Batcher
-from ostraka._client.read_set import ReadSet
-from ostraka.clock import BootClock
+from ostraka._aio.transactions.read_set import ReadSet
+from ostraka._core.calls.batcher import Batcher
+from ostraka._util.clock import BootClock
 from ostraka.errors import Aborted, NoLeader, OutcomeUnknown
 from ostraka.txn import Put
 from tests.client.internals import lease_of_job
@@ -52,6 +52,9 @@ ENDINGS = {
     "with an exception": (lambda job: in_block(job, MissingOrder()), ["failed"]),
 }
 """Each way to end a job, with the states of the jobs that then remain. The first word names the method."""
+
+JOINING = {"ack", "ack with operations", "with"}
+"""The endings that become part of the commit, which validates the reads."""
 
 OTHER_METHODS = {"json", "__enter__", "__aenter__"}
 
@@ -110,7 +113,8 @@ class Side:
         """Read an order. The first read misses it, and is outdated when it returns."""
         is_missing = await done(tx.get("order")) is None
         if is_missing:
-            await done(self.client.put("order", "paid"))
+            with tx.outside():
+                await done(self.client.put("order", "paid"))
         return is_missing
 
     async def states(self):
@@ -140,6 +144,8 @@ def ending(request):
 def test_an_outdated_run_leaves_the_job_to_the_next_run(kind, ending, case, caplog):
     end, _ = ending
     side = Side(kind, is_typed=case == "typed")
+    if case == "another client" and any(ending is ENDINGS[name] for name in JOINING):
+        end = None  # Such a call raises, and `tx.ack` replaces it.
 
     async def ship(job):
         async def function(tx):
@@ -148,7 +154,7 @@ def test_an_outdated_run_leaves_the_job_to_the_next_run(kind, ending, case, capl
                 if case == "after a commit":
                     await done(tx.commit())
                 with suppress(*[Aborted, MissingOrder] if case == "caught" else []):
-                    await done(end(own))
+                    await done(end(own) if end else tx.ack(own))
             else:
                 tx.put("shipped", f"attempt {own.attempts}")
                 if case not in ("in a block", "in a worker"):
@@ -208,8 +214,9 @@ def test_confirmed_reads_of_different_instants_do_not_end_a_job(side, ending):
         assert await side.states() == ["running"]
 
 
-def test_a_job_whose_validation_has_failed_is_neither_ended_nor_acknowledged_later(side, ending):
-    end, _ = ending
+@pytest.mark.parametrize("name", sorted(ENDINGS.keys() - JOINING))
+def test_a_job_whose_validation_has_failed_is_neither_ended_nor_acknowledged_later(side, name):
+    end, _ = ENDINGS[name]
 
     @side.run
     async def _():
@@ -277,11 +284,12 @@ def test_a_block_does_not_repeat_a_cancelled_ack_without_its_operations(side):
     async def _():
         async def function(tx):
             await done(tx.get("order"))
-            with patch.object(ReadSet, "holds", side_effect=asyncio.CancelledError), suppress(asyncio.CancelledError):
-                await done(job.ack(Put("receipt", "")))
+            await done(job.ack(Put("receipt", "")))
+            raise asyncio.CancelledError
 
         job = await done(side.queue.take(0))
-        await side.transact(function)
+        with pytest.raises(asyncio.CancelledError):
+            await side.transact(function)
         await in_block(job)
         assert await side.states() == ["failed"]
 
@@ -306,7 +314,8 @@ def test_a_blocking_function_is_validated_before_it_ends_a_job_of_an_event_loop(
     async def _():
         def function(tx):
             if tx.get("order") is None:
-                orders.put("order", "paid")
+                with tx.outside():
+                    orders.put("order", "paid")
                 asyncio.run_coroutine_threadsafe(job.fail("the order does not exist"), loop).result()
             asyncio.run_coroutine_threadsafe(job.postpone(600), loop).result()
 
@@ -323,7 +332,8 @@ def test_an_asyncio_function_is_validated_before_it_ends_a_blocking_job():
     async def ship(job):
         async def function(tx):
             if await tx.get("order") is None:
-                await orders.put("order", "paid")
+                with tx.outside():
+                    await orders.put("order", "paid")
                 await asyncio.to_thread(job.fail, "the order does not exist")
             await asyncio.to_thread(job.postpone, 600)
 

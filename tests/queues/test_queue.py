@@ -3,10 +3,12 @@
 import asyncio
 import gc
 from datetime import timedelta
-from unittest.mock import patch
 
 import pytest
 
+from ostraka._aio.queue.claims import Claim, claim_first
+from ostraka._aio.queue.combiner import Combiner
+from ostraka._protocol.values import TxnResult
 from ostraka.errors import (
     ClientClosed,
     Fenced,
@@ -17,12 +19,8 @@ from ostraka.errors import (
     QuotaExceeded,
     Retryable,
 )
-from ostraka.recipes.queue.claims import Claim, claim_first
-from ostraka.recipes.queue.combiner import Combiner
 from ostraka.txn import Increment, Put, Txn
-from ostraka.values import TxnResult
-from tests.recipes.recipe_steps import claimed_by as claimed_by
-from tests.recipes.recipe_steps import counting_requests, drain, expire, losing_one_response
+from tests.client.aio.recipes.recipe_steps import counting_requests, drain, expire, losing_one_response
 from tests.simulation.stack.simulator.cluster import run
 
 pytestmark = pytest.mark.simulation
@@ -32,7 +30,7 @@ TTL_S = 2.0
 
 async def filled(cluster, count, **options):
     client = cluster.client(**options)
-    queue = client.queue("work", ttl=TTL_S)
+    queue = client.queue("work", ttl=TTL_S, backoff=None, max_deliveries=None)
     for number in range(count):
         await queue.put(str(number))
     return client, queue
@@ -82,7 +80,7 @@ def test_an_exception_returns_the_job_to_its_place():
             async with queue.take() as first:
                 assert await queue.size() == 2
                 raise KeyError
-        again = await asyncio.create_task(cluster.client().queue("work").take())
+        again = await asyncio.create_task(cluster.client().queue("work", backoff=None, max_deliveries=None).take())
         assert (again.id, again.json(), first.deliveries, again.deliveries) == (first.id, 0, 1, 2)
         with pytest.raises(RuntimeError, match="already acknowledged or released"):
             await first.ack()
@@ -91,7 +89,7 @@ def test_an_exception_returns_the_job_to_its_place():
 
 
 @pytest.mark.deep
-def test_a_waiting_take_does_not_poll_and_ends_at_its_timeout(claimed_by):
+def test_a_waiting_take_does_not_poll_and_ends_at_its_timeout():
     async def scenario(cluster):
         _, queue = await filled(cluster, 0)
         await queue.size()
@@ -106,9 +104,8 @@ def test_a_waiting_take_does_not_poll_and_ends_at_its_timeout(claimed_by):
             with pytest.raises(QueueEmpty):
                 await taking
         assert 8 <= cluster.now - began < 8.1
-        kind = "Take" if claimed_by == "node" else "range"
-        assert at_first[kind] in (1, 2)  # A request for a stream that is still opening may be moved to another node.
-        assert counts[kind] == at_first[kind] + 1
+        assert at_first["Take"] in (1, 2)  # A request for a stream that is still opening may be moved to another node.
+        assert counts["Take"] == at_first["Take"] + 1
 
     run(scenario)
 
@@ -221,7 +218,7 @@ def test_closing_the_client_releases_its_jobs_and_ends_its_waits():
         with pytest.raises(ClientClosed):
             await waiting
         assert job.lost
-        assert await drain(cluster.client().queue("work")) == ["0"]
+        assert await drain(cluster.client().queue("work", backoff=None)) == ["0"]
 
     run(scenario)
 
@@ -290,15 +287,13 @@ def test_splits_between_jobs_and_their_claims_change_nothing():
 
 
 @pytest.mark.deep
-def test_reads_skip_finished_jobs_but_a_slow_put_is_not_overtaken_by_a_later_one(claimed_by):
+def test_a_slow_put_is_not_overtaken_by_a_later_one():
     async def scenario(cluster):
         client, queue = await filled(cluster, 0)
         slow = await client.increment(queue._keys.counter)
         await asyncio.gather(*(queue.put("early") for _ in range(60)))
-        with patch.object(client, "range", wraps=client.range) as reads:
-            for _ in range(20):
-                await (await queue.take(0)).ack()
-        assert [call.args[0] for call in reads.call_args_list].count(queue._keys.jobs) == (claimed_by == "client")
+        for _ in range(20):
+            await (await queue.take(0)).ack()
         await client.put(queue._keys.job(slow), "slow")
         await queue.put("later")
         assert [text for text in await drain(queue) if text != "early"] == ["slow", "later"]

@@ -6,12 +6,17 @@ from dataclasses import replace
 import pytest
 
 from ostraka.errors import Fenced, OutcomeUnknown, QueueEmpty, TooLarge
-from tests.recipes.recipe_steps import counting_requests, drain, expire, losing_one_response
+from tests.client.aio.recipes.recipe_steps import counting_requests, drain, expire, losing_one_response
 from tests.simulation.stack.simulator.cluster import LIMITS, run
 
 pytestmark = pytest.mark.simulation
 
-POLICIES = [{}, {"backoff": (1, 1), "max_deliveries": 1}, {"max_deliveries": 5}]
+POLICIES = [
+    {"backoff": None, "max_deliveries": None},
+    {},
+    {"backoff": (1, 1), "max_deliveries": 1},
+    {"backoff": None, "max_deliveries": 5},
+]
 
 
 async def texts(queue):
@@ -138,9 +143,9 @@ def test_a_worker_cannot_move_a_job_that_another_one_holds(method, argument):
     async def scenario(cluster):
         client = cluster.client()
         await client.queue("work").put("job")
-        late = await client.queue("work").take(0)
+        late = await client.queue("work", backoff=None, max_deliveries=None).take(0)
         await expire(client, late)
-        async with cluster.client().queue("work").take(1):
+        async with cluster.client().queue("work", backoff=None, max_deliveries=None).take(1):
             await getattr(late, method)(argument)
         assert await client.queue("work").jobs() == []
 

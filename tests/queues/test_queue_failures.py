@@ -9,11 +9,10 @@ from random import Random
 import pytest
 
 from ostraka import QueueStats
+from ostraka._aio.queue.moves import ERROR_CHARACTERS_MAX, INTERRUPTIONS_MAX, Policy, describe
 from ostraka.errors import OstrakaError, QueueEmpty, WaitCancelled
-from ostraka.recipes.queue.moves import ERROR_CHARACTERS_MAX, INTERRUPTIONS_MAX, Policy, describe
 from ostraka.txn import Enqueue, Increment
-from tests.recipes.recipe_steps import (
-    claimed_by,  # noqa: F401
+from tests.client.aio.recipes.recipe_steps import (
     counting_requests,
     drain,
     expire,
@@ -96,7 +95,7 @@ def test_the_jobs_that_run_next_to_one_that_kills_its_worker_do_not_fail(fatal_a
         for text in texts:
             await client.queue("work").put(text)
         for _process in range(4):
-            queue = client.queue("work", max_deliveries=3)
+            queue = client.queue("work", max_deliveries=3, backoff=None)
             while jobs := await take_all(queue):
                 if any(job.text == "fatal" for job in jobs):
                     for job in jobs:
@@ -119,7 +118,7 @@ def test_the_jobs_that_run_next_to_one_that_kills_its_worker_do_not_fail(fatal_a
 def test_a_suspect_that_waits_for_its_turn_blocks_no_other_job():
     async def scenario(cluster):
         client = cluster.client()
-        queue = client.queue("work", max_deliveries=2)
+        queue = client.queue("work", max_deliveries=2, backoff=None)
         for text in ("first", "second"):
             await queue.put(text)
         for job in [await queue.take(0), await queue.take(0)]:
@@ -169,7 +168,7 @@ def test_a_job_whose_time_has_long_passed_is_ready_and_new():
 def test_a_late_release_does_not_disturb_the_next_delivery():
     async def scenario(cluster):
         client = cluster.client()
-        queue = client.queue("work", max_deliveries=2)
+        queue = client.queue("work", max_deliveries=2, backoff=None)
         await queue.put("")
         await expire(client, late := await queue.take(0))
         async with queue.take(0):
@@ -250,7 +249,7 @@ def test_an_idle_worker_wakes_only_for_the_earliest_delayed_job():
 
 
 @pytest.mark.deep
-def test_delayed_jobs_add_no_requests_to_a_take_and_a_due_one_passes_the_backlog(claimed_by):  # noqa: F811
+def test_delayed_jobs_add_no_requests_to_a_take_and_a_due_one_passes_the_backlog():
     async def scenario(cluster):
         queue = cluster.client().queue("work")
         await queue.put("due", delay=1)
@@ -260,9 +259,7 @@ def test_delayed_jobs_add_no_requests_to_a_take_and_a_due_one_passes_the_backlog
         with counting_requests() as counts:
             for _ in range(5):
                 await (await queue.take(0)).ack()
-        assert counts == {"txn": 10} | (
-            {"range": 5} if claimed_by == "client" else {"Take": 5, "range": 10, "changes": 5}
-        )
+        assert counts == {"txn": 10, "Take": 5, "range": 10, "changes": 5}
         await cluster.sleep(1)
         assert [(await queue.take(0)).text for _ in range(2)] == ["ready", "due"]
 
@@ -388,11 +385,11 @@ def test_a_tight_loop_is_reported_once(caplog):
         client = cluster.client()
         await client.queue("work").put("")
         for _ in range(7):
-            await fail(client.queue("work"))
+            await fail(client.queue("work", backoff=None, max_deliveries=None))
             await cluster.sleep(1.5)
         assert not warnings()
         for _ in range(20):
-            await fail(client.queue("work"))
+            await fail(client.queue("work", backoff=None, max_deliveries=None))
         (message,) = warnings()
         assert "job 1 of queue 'work'" in message and "backoff=" in message
 

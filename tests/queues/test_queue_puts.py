@@ -6,10 +6,10 @@ from unittest.mock import patch
 
 import pytest
 
+from ostraka._aio.queue.puts import PutCall
 from ostraka.errors import JobLost, OutcomeUnknown, Permanent
-from ostraka.recipes.queue.puts import PutCall
 from ostraka.txn import Enqueue, Get, Put, Txn, absent, exists
-from tests.recipes.recipe_steps import drain, expire, losing_one_response
+from tests.client.aio.recipes.recipe_steps import drain, expire, losing_one_response
 from tests.simulation.stack.simulator.cluster import run
 
 pytestmark = pytest.mark.simulation
@@ -160,7 +160,7 @@ def test_transactions_across_shards_add_each_job_once_and_do_not_conflict_on_the
 def test_an_acknowledgement_adds_a_successor_with_the_same_key_only_if_it_succeeds():
     async def scenario(cluster):
         client = cluster.client()
-        await (queue := client.queue("work")).put("first", key="k")
+        await (queue := client.queue("work", backoff=None, max_deliveries=None)).put("first", key="k")
         successor = Enqueue(queue, "second", key="k")
         await expire(client, late := await queue.take(0))
         with pytest.raises(JobLost):

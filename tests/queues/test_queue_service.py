@@ -1,7 +1,6 @@
 """The service `ostraka.v1.Queue`, and the SDK's use of it, against a simulated cluster."""
 
 import asyncio
-import math
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import replace
@@ -9,31 +8,27 @@ from unittest.mock import patch
 
 import pytest
 
+from ostraka._aio.queue.producer import PUT
+from ostraka._aio.queue.remote import ACKNOWLEDGE, RELEASE, TAKE
+from ostraka._protocol.queue_keys import Keys
+from ostraka._transport import Method, TransportError
 from ostraka.errors import (
     InvalidRequest,
     JobLost,
     NoLeader,
-    NotUpgraded,
     PermissionDenied,
     QueueEmpty,
     Retryable,
     Status,
     TooLarge,
+    Unsupported,
     to_wire,
 )
-from ostraka.recipes.queue import dispatcher as queue_dispatcher
-from ostraka.recipes.queue.keys import Keys, take_id_of
-from ostraka.recipes.queue.producer import PUT
-from ostraka.recipes.queue.remote import ACKNOWLEDGE, RELEASE, TAKE
-from ostraka.transport import Method, TransportError
 from ostraka.v1 import queue_pb2 as pb
-from ostraka_server.calls import errors
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.levels import Level
 from ostraka_server.queues import hosted, messages
 from ostraka_server.queues.census import INTERVAL_S, QueueCount
-from ostraka_server.queues.queues import Queues
-from tests.recipes.recipe_steps import counting_requests, drain, expire
+from tests.client.aio.recipes.recipe_steps import counting_requests, drain, expire
 from tests.simulation.stack.helpers.lease_owners import copies, secure, users
 from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.simulator.cluster import LIMITS, run
@@ -87,7 +82,7 @@ async def prepared(cluster, *values):
     """Return a client, its queue with these jobs, and a stub at a node that does not lead if there is one."""
     await cluster.sleep(1)  # The shard reaches its feature level.
     client = cluster.client()
-    queue = client.queue("work", max_deliveries=5)
+    queue = client.queue("work", max_deliveries=5, backoff=None)
     await queue.put_many(values)
     return client, queue, Stub(client, (cluster.followers or cluster.nodes)[0])
 
@@ -453,9 +448,9 @@ def test_a_take_is_not_forwarded_to_a_client_port():
     run(scenario)
 
 
-def test_the_sdk_claims_its_jobs_itself_if_a_proxy_hides_the_service():
+def test_a_take_fails_and_claims_nothing_if_a_proxy_hides_the_service():
     async def scenario(cluster):
-        client, queue, _ = await prepared(cluster, "first", "second")
+        client, queue, _ = await prepared(cluster, "first")
         unary = client.wire.unary
 
         async def filtered(address, path, *arguments):
@@ -463,63 +458,9 @@ def test_the_sdk_claims_its_jobs_itself_if_a_proxy_hides_the_service():
                 raise TransportError(to_wire(Status.UNIMPLEMENTED, "no route"))
             return await unary(address, path, *arguments)
 
-        first = await queue.take(0)
-        with patch.object(client.wire, "unary", filtered):
-            assert await queue._ack_and_take(first) is None
-            second = await queue.take(0)
-        assert [bool(take_id_of(job._claim.owner)) for job in (first, second)] == [True, False]
-        assert await queue.size() == 1
-
-    run(scenario, size=1)
-
-
-def test_a_take_that_began_before_the_service_was_offered_does_not_race_for_the_next_job():
-    async def scenario(cluster):
-        _, queue, _ = await prepared(cluster)
-        with patch.object(queue_dispatcher, "SERVICE_LEVEL", math.inf):
-            waiting = asyncio.create_task(queue.take())
-            await cluster.sleep(0.5)
-        await queue.put("")
-        assert take_id_of((await waiting)._claim.owner)
-
-    run(scenario, size=1)
-
-
-def test_the_service_needs_the_feature_level():
-    async def scenario(cluster):
-        with pytest.raises(NotUpgraded, match=r"available since 0\.5"):
-            await Stub(cluster.client(), cluster.must_lead).take()
-
-    run(scenario, older_releases=True)
-
-
-@pytest.mark.deep
-def test_a_node_offers_the_service_as_soon_as_it_reports_the_feature_level():
-    async def scenario(cluster):
-        for host in cluster.nodes:
-            host.kill()
-            host.older_release = False
-            host.start()
-        await cluster.sleep(5)
-
-        leader = cluster.must_lead
-        client = cluster.client(leader.address)
-        await client.finish_upgrade()
-        assert (await Stub(client, leader).put()).is_new
-
-    run(scenario, older_releases=True)
-
-
-def test_the_sdk_soon_returns_to_the_service_after_a_node_has_lagged_behind_the_upgrade():
-    async def scenario(cluster):
-        _, queue, _ = await prepared(cluster, "first", "second")
-        lagging = errors.RequestFailed(errors.needs_upgrade("the Queue service", Level.RELEASE_0_5))
-        with patch.object(Queues, "check_available", side_effect=lagging):
-            first = await queue.take(0)
-
-        await cluster.sleep(2)
-        second = await queue.take(0)
-        assert [bool(take_id_of(job._claim.owner)) for job in (first, second)] == [False, True]
+        with patch.object(client.wire, "unary", filtered), pytest.raises(Unsupported, match="no route"):
+            await queue.take(0)
+        assert (await queue.take(0)).deliveries == 1
 
     run(scenario, size=1)
 

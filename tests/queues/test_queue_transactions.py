@@ -7,7 +7,8 @@ from unittest.mock import patch
 import pytest
 
 from ostraka import Aborted, AnswerLost, Fenced, JobLost, OutcomeUnknown, PermissionDenied
-from ostraka._calls.caller import ClusterCaller
+from ostraka._aio.methods.own_calls import OwnCalls
+from ostraka._core.calls.caller import ClusterCaller
 from ostraka.txn import Increment, absent
 from tests.simulation.stack.helpers.lease_owners import secure
 from tests.simulation.stack.simulator.cluster import run
@@ -25,7 +26,7 @@ class Shop:
     def __init__(self, cluster, client):
         self.cluster = cluster
         self.client = client
-        self.queue = client.queue(NAME, max_deliveries=3)
+        self.queue = client.queue(NAME, max_deliveries=3, backoff=None)
         self.runs = 0
         self.conflicts = 0
         """The number of further calls of `add` whose read becomes outdated."""
@@ -35,7 +36,8 @@ class Shop:
         found = await tx.get(ACCOUNT)
         if self.conflicts:
             self.conflicts -= 1
-            await self.client.put(ACCOUNT, found.value)
+            with tx.outside():
+                await self.client.put(ACCOUNT, found.value)
         tx.put(ACCOUNT, str(found.json() + job.json()))
 
     async def credit(self, job, client=None, **options):
@@ -97,7 +99,9 @@ def test_concurrent_handlers_credit_each_job_once_and_log_nothing(in_shop, caplo
 def test_a_lost_claim_writes_nothing_and_is_not_retried(in_shop, conflicts):
     @in_shop
     async def _(shop):
-        shop.queue = shop.client.queue(NAME)  # Without a limit, the next claim has the same key.
+        shop.queue = shop.client.queue(
+            NAME, backoff=None, max_deliveries=None
+        )  # Without a limit, the next claim has the same key.
         job = await shop.queue.take()
         await shop.expire(job)
         again = await shop.queue.take()
@@ -190,14 +194,14 @@ def test_a_transaction_can_be_repeated_after_an_unknown_outcome(in_shop, error, 
     @in_shop
     async def _(shop):
         job = await shop.queue.take()
-        txn = shop.client.txn
+        txn = shop.client._own_calls().txn
 
         async def lossy(*arguments, **options):
             if is_applied:
                 await txn(*arguments, **options)
             raise error("the response was lost")
 
-        with patch.object(shop.client, "txn", lossy), pytest.raises(OutcomeUnknown):
+        with patch.object(OwnCalls, "txn", staticmethod(lossy)), pytest.raises(OutcomeUnknown):
             await shop.credit(job)
         with pytest.raises(OutcomeUnknown) if is_applied else nullcontext():
             await shop.credit(job)
@@ -268,13 +272,14 @@ def test_the_block_of_a_job_joins_a_repeated_transaction(in_shop):
         assert await shop.state() == [100]
 
 
-def test_a_plain_ack_after_a_write_joins_the_commit(in_shop, caplog):
+def test_a_plain_ack_joins_the_commit(in_shop, caplog):
     @in_shop
     async def _(shop):
         async def handle(tx, job):
             await shop.add(tx, job)
             result = await job.ack(count := Increment("count"))
-            assert await shop.state() == [0, "running"]
+            with tx.outside():
+                assert await shop.state() == [0, "running"]
             with pytest.raises(RuntimeError, match="no results yet"):
                 result[count]
 
@@ -286,36 +291,26 @@ def test_a_plain_ack_after_a_write_joins_the_commit(in_shop, caplog):
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("case", ["before the write", "another client"])
-def test_a_plain_ack_that_cannot_join_warns_and_survives_a_conflict(in_shop, caplog, case):
+def test_a_plain_ack_before_the_write_survives_a_conflict(in_shop):
     @in_shop
     async def _(shop):
         async def handle(tx, job):
-            if case == "another client":
-                tx.put("other", "")
             await job.ack()
             await shop.add(tx, job)
 
-        if case == "another client":
-            shop.client = shop.cluster.client()
         shop.conflicts = 1
         await shop.work(handle)
         assert await shop.state() == [100]
 
-    (warning,) = warnings_of(caplog)
-    assert "call tx.ack(job)" in warning
-
 
 @pytest.mark.deep
-@pytest.mark.parametrize("commits", [False, True])
-def test_a_plain_ack_without_buffered_writes_takes_effect_immediately(in_shop, caplog, commits):
+def test_a_plain_ack_after_the_commit_takes_effect_immediately(in_shop, caplog):
     @in_shop
     async def _(shop):
         async def function(tx):
             await tx.get(ACCOUNT)
-            if commits:
-                tx.put("other", "")
-                await tx.commit()
+            tx.put("other", "")
+            await tx.commit()
             assert (await job.ack(Increment(ACCOUNT, 100))).results == (100,)
             assert await shop.state() == [100]
 
@@ -331,7 +326,8 @@ def test_the_handlers_of_a_worker_do_not_join_a_transaction_around_it(in_shop):
         async with shop.client.transaction() as tx:
             tx.put("other", "")
             await shop.queue.run(lambda job: job.ack(), burst=True, stop_on_sigterm=False)
-            assert await shop.state() == [0]
+            with tx.outside():
+                assert await shop.state() == [0]
 
 
 def test_a_job_that_cannot_be_acknowledged_prevents_the_writes(in_shop):

@@ -7,13 +7,13 @@ from contextlib import suppress
 
 import pytest
 
+from ostraka._aio.queue import worker
+from ostraka._aio.queue.moves import Ending
+from ostraka._aio.queue.remote import POLL_S, RemoteTake
+from ostraka._aio.queue.worker_sources import PROBE_INTERVAL_S
 from ostraka.errors import ClientClosed, JobLost, OutcomeUnknown, PermissionDenied, Retryable
-from ostraka.recipes.queue import worker
-from ostraka.recipes.queue.moves import Ending
-from ostraka.recipes.queue.remote import POLL_S, RemoteTake
-from ostraka.recipes.queue.worker_sources import PROBE_INTERVAL_S
 from ostraka.txn import Enqueue, Increment
-from tests.recipes.recipe_steps import counting_requests, losing_one_response
+from tests.client.aio.recipes.recipe_steps import counting_requests, losing_one_response
 from tests.simulation.stack.simulator.cluster import run
 
 pytestmark = pytest.mark.simulation
@@ -85,6 +85,25 @@ def test_any_exception_is_logged_and_costs_an_attempt_but_no_slot(error, caplog)
     assert record.getMessage().startswith("job 1 of queue 'work' has failed in attempt 1: ")
 
 
+def test_by_default_a_failing_job_lets_the_others_run_and_is_set_aside():
+    async def scenario(cluster):
+        queue = cluster.client().queue("work")
+        await queue.put_many(["not a number", "0"])
+        running = asyncio.create_task(queue.run(Sleeper(cluster)))
+
+        await cluster.sleep(0.9)
+        assert await summary(queue) == [("not a number", "delayed", 1)]
+
+        while (job := await queue.job(1)).state != "failed":
+            await cluster.sleep(0.5)
+            await queue.reschedule(1, delay=0)
+        assert job.attempts == 10
+        queue.stop()
+        await running
+
+    run(scenario, size=1)
+
+
 @pytest.mark.deep
 @pytest.mark.parametrize("backoff", [None, (1, 300)])
 @pytest.mark.parametrize("value", ["not a number", "100"])
@@ -97,7 +116,7 @@ def test_a_failure_that_blocks_the_queue_names_the_remedy(backoff, value, caplog
         await running
 
     run(scenario, size=1)
-    assert ("pass backoff=(1, 300)" in warnings(caplog)[0]) == (backoff is None)
+    assert ("remove backoff=None" in warnings(caplog)[0]) == (backoff is None)
 
 
 @pytest.mark.deep
@@ -436,10 +455,10 @@ def test_an_unavailable_queue_does_not_slow_the_others():
         high, low = await filled(client := cluster.client(), "0"), await filled(client, *"0" * 20, name="low")
         get, handler = client.get, Sleeper(cluster)
         high.take = unavailable
-        client.get = lambda key: unavailable() if key == high._keys.jobs else get(key)
+        high._own_calls.get = lambda key: unavailable() if key == high._keys.jobs else get(key)
         running = asyncio.create_task(high.run(handler, lower_priority=[low]))
         await cluster.until(lambda: len(handler.finished) == 20, 7)
-        del high.take, client.get
+        del high.take, high._own_calls.get
         await cluster.until(lambda: len(handler.finished) == 21, 7)
         high.stop()
         await running

@@ -3,7 +3,7 @@
 import pytest
 
 from ostraka import Aborted, Client, JobLost, aio
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport, over_shards
 
@@ -37,7 +37,8 @@ def test_a_handler_that_conflicts_credits_its_job_once(client, transport, queue,
     def credit(tx, job):
         add(tx, job)
         if not sizes:
-            client.put("account", "5")
+            with tx.outside():
+                client.put("account", "5")
         if form == "job.ack":
             job.ack()
         else:
@@ -56,7 +57,8 @@ def test_the_blocks_can_be_nested_in_either_order(client, queue, outer):
         def body(tx, job):
             add(tx, job)
             tx.ack(job)
-            client.put(meanwhile, "5")
+            with tx.outside():
+                client.put(meanwhile, "5")
 
         if outer == "job":
             with queue.take(60) as job, client.transaction() as tx:

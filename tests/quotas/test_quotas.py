@@ -10,7 +10,7 @@ import pytest
 
 from ostraka import errors
 from ostraka.backup.create import create_backup
-from ostraka.errors import InvalidRequest, NotUpgraded, QuotaExceeded, Status
+from ostraka.errors import InvalidRequest, QuotaExceeded, Status
 from ostraka.txn import Delete, Put
 from ostraka.v1.common_pb2 import QUOTA_EXCEEDED
 from ostraka.v1.exchange_pb2 import Command
@@ -19,7 +19,7 @@ from ostraka_server.gateway.unary import execute
 from ostraka_server.quotas import stored
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.machine.commands import numbered, put, register
-from tests.simulation.stack.helpers import etcd_rpcs, upgrades
+from tests.simulation.stack.helpers import etcd_rpcs
 from tests.simulation.stack.helpers.backups import directly, restore_into
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
@@ -328,13 +328,3 @@ def test_concurrent_changes_all_count_up_to_the_limits(monkeypatch: pytest.Monke
                 await client.set_quota(prefix, 1)
 
     run(scenario, size=1)
-
-
-@pytest.mark.deep
-def test_quotas_need_a_finished_upgrade() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await upgrades.replace(cluster, cluster.nodes[0])
-        with pytest.raises(NotUpgraded, match=r"since 0\.4"):
-            await cluster.client_through(cluster.nodes[0]).set_quota("a/", 1)
-
-    upgrades.from_older_releases(scenario)

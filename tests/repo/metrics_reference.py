@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from ostraka.cli.manual import Manual
+from ostraka._cli.manual import Manual
 from ostraka_server.node import etcd_metrics
 from ostraka_server.status.problems import Kind
 from scripts.documents import ROOT, Block, table

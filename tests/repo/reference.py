@@ -7,7 +7,7 @@ import re
 from itertools import groupby
 
 from ostraka import aio
-from ostraka.cli.exits import MEANINGS
+from ostraka._cli.exits import MEANINGS
 from ostraka.errors import TABLE, AnswerLost, OutcomeUnknown
 from ostraka.v1.common_pb2 import Reason
 from ostraka_server.config import Config

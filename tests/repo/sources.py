@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import ast
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import pytest
+
+from ostraka._util.public import defining_module
 
 ROOT = Path(__file__).parent.parent.parent
 SHIPPED = ("client", "server")
@@ -59,3 +62,9 @@ def imports(tree: ast.AST) -> Iterator[str]:
         elif isinstance(node, ast.ImportFrom) and node.module:
             yield node.module
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+def definition(kind):
+    """Return the syntax tree of a class that is defined at the top level of a module."""
+    module = parsed(Path(sys.modules[defining_module(kind)].__file__))
+    return next(each for each in module.body if isinstance(each, ast.ClassDef) and each.name == kind.__name__)

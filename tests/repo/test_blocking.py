@@ -1,17 +1,18 @@
 """Editors, which do not run the code, find the documentation of the whole blocking API."""
 
 import ast
-import inspect
-import sys
 
 import pytest
 
 import ostraka
+from ostraka._util.public import defining_module
 from scripts import blocking
 from tests.repo import sources
 
 EXPORTED = (getattr(ostraka, name) for name in ostraka.__all__)
-BLOCKING = [each for each in EXPORTED if getattr(each, "__module__", "").startswith(("ostraka.sync", "ostraka._block"))]
+BLOCKING = [
+    each for each in EXPORTED if isinstance(each, type) and defining_module(each).startswith("ostraka._blocking")
+]
 
 
 @pytest.mark.broad
@@ -22,19 +23,14 @@ def test_the_generated_methods_and_docstrings_are_up_to_date():
 
 @pytest.mark.parametrize("kind", BLOCKING, ids=lambda kind: kind.__name__)
 def test_each_public_member_has_a_docstring_in_the_source(kind):
-    own = [each for each in kind.__mro__ if each.__module__.startswith("ostraka.")]
+    own = [each for each in kind.__mro__ if each.__module__.startswith("ostraka")]
     visible = {}
     for base in reversed(own):
-        visible.update(docstrings(definition(base).body))
+        visible.update(docstrings(sources.definition(base).body))
 
     public = {name for base in own for name in vars(base) if not name.startswith("_")}
-    assert ast.get_docstring(definition(kind))
+    assert ast.get_docstring(sources.definition(kind))
     assert {name for name in public if not visible.get(name)} == set()
-
-
-def definition(kind):
-    module = sources.parsed(sources.ROOT / inspect.getsourcefile(sys.modules[kind.__module__]))
-    return next(each for each in module.body if isinstance(each, ast.ClassDef) and each.name == kind.__name__)
 
 
 def docstrings(body):

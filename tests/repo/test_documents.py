@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.cli.app import COMMANDS
+from ostraka._cli.app import COMMANDS
 from scripts import report, soak
 from tests.repo import sources
 

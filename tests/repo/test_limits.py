@@ -8,9 +8,9 @@ from __future__ import annotations
 import re
 from datetime import timedelta
 
-from ostraka.parsing.durations import duration
-from ostraka.parsing.numbers import size
-from ostraka.transport import connection
+from ostraka._transport import connection
+from ostraka._util.parsing.durations import duration
+from ostraka._util.parsing.numbers import size
 from ostraka_server.access import changes, pages
 from ostraka_server.api.etcd.http import decoding, requests
 from ostraka_server.api.http import server

@@ -12,13 +12,15 @@ from zipfile import ZipFile
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
-from ostraka.cli.manual import Manual, NotInManual
+from ostraka._cli.manual import Manual, NotInManual
 from tests.repo import sources
+from tests.upgrade import releases
 
 REFERENCE = re.compile(r"`ostraka\s+docs\s+([a-z][\w#.-]*)`|(?<![\w/])(docs/[\w/-]+\.md(?:#[\w-]+)?)")
 """A command that shows a page, or the path of a page."""
 
-RELEASED_WHEELS = sorted(sources.ROOT.glob("tests/upgrade/level-*/*.whl"))
+REMOVED_PAGES = {"older-releases", "docs/reference/older-releases.md"}
+"""The pages of the previous release that were removed on purpose. None of its messages names them."""
 
 
 @pytest.fixture(scope="module")
@@ -55,32 +57,31 @@ def test_no_two_pages_have_the_same_name() -> None:
 
 
 def released_references() -> set[str]:
-    """Return the pages of all releases, the references in their messages, and the links of their alerts."""
+    """Return the pages of the previous release, the references in its messages, and the links of its alerts."""
     references = set()
-    for path in RELEASED_WHEELS:
-        with ZipFile(path) as wheel:
-            for name in wheel.namelist():
-                if name.endswith(".py"):
-                    references |= {command or page for command, page in REFERENCE.findall(wheel.read(name).decode())}
-                elif name.startswith("ostraka/_manual/"):
-                    references |= {name.removeprefix("ostraka/_manual/"), Path(name).stem}
+    with ZipFile(releases.wheel(releases.PREVIOUS)) as wheel:
+        for name in wheel.namelist():
+            if name.endswith(".py"):
+                references |= {command or page for command, page in REFERENCE.findall(wheel.read(name).decode())}
+            elif name.startswith("ostraka/_manual/"):
+                references |= {name.removeprefix("ostraka/_manual/"), Path(name).stem} - REMOVED_PAGES
 
-                # A wheel has no alert rules, but its runbook has a section for each of them.
-                if name.endswith("/runbook.md"):
-                    alerts = re.findall(r"(?m)^#+ (Ostraka\w+)$", wheel.read(name).decode())
-                    references |= {f"docs/runbook.md#{alert.lower()}" for alert in alerts}
+            # A wheel has no alert rules, but its runbook has a section for each of them.
+            if name.endswith("/runbook.md"):
+                alerts = re.findall(r"(?m)^#+ (Ostraka\w+)$", wheel.read(name).decode())
+                references |= {f"docs/operate/runbook.md#{alert.lower()}" for alert in alerts}
     return references
 
 
 @pytest.mark.deep
-def test_a_built_wheel_has_every_page_and_section_that_a_release_names(tmp_path: Path) -> None:
+def test_a_built_wheel_has_every_page_and_section_that_the_previous_release_names(tmp_path: Path) -> None:
     (built,) = WheelBuilder(str(sources.ROOT)).build(directory=str(tmp_path), versions=["standard"])
     with ZipFile(built) as wheel:
         wheel.extractall(tmp_path)
     manual = Manual(tmp_path / "ostraka" / "_manual")
 
     references = released_references()
-    assert {"glossary", "docs/runbook.md#ostrakanoquorum", "commands#details-of-watch"} <= references
+    assert {"limits", "docs/operate/runbook.md#ostrakanoquorum", "commands#details-of-watch"} <= references
     for reference in references:
         _, text = manual.look_up(reference)
         assert text.startswith("#"), reference

@@ -2,44 +2,57 @@
 
 import ast
 import importlib
-import json
+import pkgutil
+import typing
+from functools import partial
 
+import pydantic
 import pytest
 
-from tests.compatibility import sdk
+import ostraka
+from tests.compatibility import modules, sdk
 from tests.repo import sources
 
-RECORDS = sorted((sources.ROOT / "tests" / "compatibility" / "records").glob("*/sdk.json"))
-RELEASED = [sdk.names_of(json.loads(record.read_text())) for record in RECORDS]
-NEVER_EXPORTED = {
-    "ostraka.aio": {"Done", "Owner", "Parameters"},
-    "ostraka.sync": {"Inner", "Made", "Owner", "Parameters", "Result"},
-    "ostraka.txn": {"Bytes", "Done", "NumberField", "T", "ValueField"},
-}
-"""The helpers for type annotations that these modules define, but that no release had in `__all__`."""
-
 OUTSIDE_THE_CORE = (
-    "_devcluster",
-    "_typed",
-    "_verify",
-    "access.py",
+    "_aio/access.py",
+    "_aio/queue",
+    "_aio/recipes",
+    "_aio/typed",
+    "_cli",
     "backup",
     "checking",
-    "cli",
     "integrations",
     "prometheus.py",
-    "recipes",
     "testing",
 )
 STANDARD_NAMES = {"_asdict", "_exit", "_fields", "_make", "_replace"}
 """The public names of the standard library that start with an underscore."""
 
 
-@pytest.mark.parametrize(("name", "public"), sdk.all_public_names().items())
-def test_a_star_import_provides_every_public_name_of_every_release(name, public):
+@pytest.mark.parametrize("name", sdk.MODULES)
+def test_a_public_module_has_each_name_that_it_exports(name):
     module = importlib.import_module(name)
-    expected = {*public, *(each for release in RELEASED for each in release.get(name, ()))}
-    assert expected - NEVER_EXPORTED.get(name, set()) <= set(module.__all__) <= set(dir(module))
+    assert set(module.__all__) <= set(dir(module))
+
+
+@pytest.mark.parametrize("name", sdk.MODULES)
+def test_a_public_class_shows_a_public_path_under_which_it_can_be_imported(name):
+    module = importlib.import_module(name)
+    classes = [each for each in map(partial(getattr, module), module.__all__) if isinstance(each, type)]
+    assert [kind for kind in classes if kind.__module__ not in sdk.MODULES] == []
+    assert [pkgutil.resolve_name(f"{kind.__module__}:{kind.__qualname__}") for kind in classes] == classes
+
+
+@pytest.mark.parametrize("kind", [ostraka.JobInfo, ostraka.Event, ostraka.PutResult, ostraka.KeyVersion])
+def test_the_annotations_of_a_result_can_be_resolved_under_its_public_path(kind):
+    assert list(typing.get_type_hints(kind)) == list(kind.__annotations__)
+    assert pydantic.TypeAdapter(kind).json_schema()
+
+
+def test_only_the_public_modules_have_a_path_without_an_underscore():
+    files = (path.relative_to(sources.ROOT / "client") for path in sources.python_files("client/ostraka"))
+    paths = {".".join(file.with_suffix("").parts).removesuffix(".__init__") for file in files}
+    assert {path for path in paths if "._" not in path} - set(modules.public_paths()) == set()
 
 
 @pytest.mark.broad

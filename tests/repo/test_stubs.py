@@ -11,7 +11,7 @@ import pytest
 
 from tests.repo import sources
 
-FOLDERS = ("client/ostraka/v1", "client/ostraka/transport", "server/ostraka_server/wire")
+FOLDERS = ("client/ostraka/v1", "client/ostraka/_transport", "server/ostraka_server/wire")
 
 
 def _stubs(root: Path) -> dict[str, str]:

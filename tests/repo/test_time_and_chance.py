@@ -12,7 +12,7 @@ import pytest
 
 from tests.repo import sources
 
-CLOCK = sources.ROOT / "client" / "ostraka" / "clock.py"
+CLOCK = sources.ROOT / "client" / "ostraka" / "_util" / "clock.py"
 SIMULATED = [path for path in sources.python_files(*sources.SHIPPED) if path != CLOCK]
 # The names in `random` that do not use the global generator.
 INJECTED = {"random.Random", "random.SystemRandom"}

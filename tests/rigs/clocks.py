@@ -14,7 +14,7 @@ from functools import partial, wraps
 from types import SimpleNamespace
 from typing import Any
 
-from ostraka.clock import BootClock, Timer, next_turn
+from ostraka._util.clock import BootClock, Timer, next_turn
 from tests.livelock import IterationCounter
 
 ITERATIONS_MAX = 200_000
@@ -48,7 +48,7 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 class VirtualClock:
-    """An `ostraka.clock.Clock` that starts at 0 and jumps to the next timer whenever every task is waiting."""
+    """An `ostraka._util.clock.Clock` that starts at 0 and jumps to the next timer whenever every task is waiting."""
 
     def __init__(self, selector: _Selector, loop: asyncio.AbstractEventLoop) -> None:
         self._selector = selector
@@ -99,7 +99,7 @@ def virtual_time(test: Callable[..., Any]) -> Callable[..., None]:
 
 
 class ManualClock:
-    """An `ostraka.clock.Clock` whose timers run only when the test calls `advance` or `run_timers`."""
+    """An `ostraka._util.clock.Clock` whose timers run only when the test calls `advance` or `run_timers`."""
 
     def __init__(self, start: float | Callable[[], float] = 100.0) -> None:
         """Start at the time `start`. If it is a function, the clock also follows the time that it returns."""
@@ -169,7 +169,7 @@ class FrozenClock(BootClock):
 
 
 class StoppedWall:
-    """An `ostraka.clock.WallClock` that always returns the same time."""
+    """An `ostraka._util.clock.WallClock` that always returns the same time."""
 
     def unix_ms(self) -> int:
         return EPOCH_MS

@@ -17,7 +17,7 @@ from typing import Any
 
 import grpc
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.api.capacity import LongRpcs
 from ostraka_server.api.grpc.builtin.connection import GrpcConnection
 from ostraka_server.api.grpc.builtin.guest import Guest

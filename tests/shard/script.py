@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import cast
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.epochs import Configuration

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from ostraka_server.disk.directory.disk_reserve import DiskReserve
+from ostraka_server.disk.directory.disk_reserve import DiskReserve, FreeSpace
 from ostraka_server.disk.store import FileFactory, Image, Owner
 from ostraka_server.runner import Runner
 from ostraka_server.shard.snapshots.messages import SnapshotMessage
@@ -30,7 +30,7 @@ def inline_runners(runner=None):
 
 def reserve_with_spare(clock, size):
     """Return a disk reserve with `size` spare bytes."""
-    space = DiskReserve(Path("/data"), 0, InlineRunner(), clock, lambda: size)
+    space = DiskReserve(Path("/data"), 0, InlineRunner(), clock, lambda: FreeSpace(size))
     space.free_bytes = size
     return space
 

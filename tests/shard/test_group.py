@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ostraka.v1.common_pb2 import Reason
+from ostraka_server.levels import HIGHEST, MINIMUM
 from ostraka_server.paxos import Durable
 from ostraka_server.paxos.messages import Accepted, Heartbeat, Nack
 from ostraka_server.shard import applier, budgets
@@ -411,24 +412,24 @@ def test_rejection_at_apply_reaches_the_caller() -> None:
 
 def test_leader_raises_the_feature_level_once_per_ballot() -> None:
     script = Script()
-    assert not script.group.proposer.raise_level(9), "the replica is not the leader"
+    assert not script.group.proposer.raise_level(HIGHEST), "the replica is not the leader"
     script.lead()
-    assert [script.group.proposer.raise_level(9) for _ in range(2)] == [True, False]
+    assert [script.group.proposer.raise_level(HIGHEST) for _ in range(2)] == [True, False]
     script.turn()
     script.deposed()
     script.lead()
     assert script.group.machine.level == 4
-    assert script.group.proposer.raise_level(9)
+    assert script.group.proposer.raise_level(HIGHEST)
     script.accept()
-    assert script.group.machine.level == 9
+    assert script.group.machine.level == HIGHEST
 
 
-def test_proposal_has_the_level_that_the_group_has_applied_so_far() -> None:
+def test_proposal_has_the_level_that_the_group_has_applied_but_at_least_the_minimum() -> None:
     script = Script()
     script.lead()
-    script.group.proposer.raise_level(9)
+    script.group.proposer.raise_level(HIGHEST)
     for _ in range(2):
         script.group.submit(RecordedCall(put()))
         script.accept()
     formats = [EntryPayload.FromString(entry.payload).format for entry in script.proposed() if entry.payload]
-    assert formats == [9, 4, 9]
+    assert formats == [HIGHEST, MINIMUM, HIGHEST]

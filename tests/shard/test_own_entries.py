@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST, MINIMUM
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.commands import puts
 from tests.shard.calls import RecordedCall, put
 from tests.shard.script import Script
 
 
-def leading(level=Level.SHARDS):
+def leading(level=MINIMUM):
     """Return a leader whose group is at this feature level."""
     script = Script()
     script.lead()
@@ -47,19 +47,12 @@ def test_only_the_leader_proposes_a_split():
     assert not script.group.proposer.split(5, b"m")
 
 
-def test_below_its_feature_level_nothing_is_split():
-    script = leading(Level.FIRST)
-    assert not script.group.proposer.split(5, b"m")
-    script.turn()
-    assert script.proposed() == []
-
-
 def test_level_is_proposed_once_per_ballot():
     script = leading()
-    assert not script.group.proposer.raise_level(Level.SHARDS)
+    assert not script.group.proposer.raise_level(MINIMUM)
     script.deposed()
     script.lead()
-    assert script.group.proposer.raise_level(Level.SHARDS)
+    assert script.group.proposer.raise_level(MINIMUM)
 
 
 @pytest.mark.parametrize("command", [put(b"z"), puts((b"z", b""), (b"y", b""))], ids=str)
@@ -79,8 +72,8 @@ def test_write_proposed_after_a_split_is_rerouted_to_the_child(command):
 
 
 def test_leader_can_raise_the_level_again_to_a_higher_one():
-    script = leading(Level.SHARDS)
-    assert not script.group.proposer.raise_level(Level.SHARDS)
-    assert script.group.proposer.raise_level(Level.TOKEN_BASE)
+    script = leading(MINIMUM)
+    assert not script.group.proposer.raise_level(MINIMUM)
+    assert script.group.proposer.raise_level(HIGHEST)
     script.accept()
-    assert script.group.machine.level == Level.TOKEN_BASE
+    assert script.group.machine.level == HIGHEST

@@ -9,11 +9,12 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import DeleteRequest, Operation, TxnRequest
 from ostraka_server.calls.call import Call
+from ostraka_server.levels import MINIMUM
 from ostraka_server.paxos import PaxosConfig
 from ostraka_server.shard.proposals import BULK_LEASES_MAX, ENTRY_COMMANDS_MAX, REPLACED_BYTES_MAX, PendingWrites
 from ostraka_server.values import Ballot, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
-from tests.machine.commands import delete, puts, txn
+from tests.machine.commands import puts
 from tests.rigs.clocks import ManualClock, StoppedWall
 from tests.shard.calls import RecordedCall, put
 from tests.shard.script import Script, new_group
@@ -63,18 +64,12 @@ def test_an_entry_carries_the_original_commands_in_order() -> None:
     commands = [put(b"%d" % i) for i in range(3)]
     (entry,) = map(EntryPayload.FromString, payloads_for(commands))
     assert list(entry.commands) == [command.SerializeToString() for command in commands]
-    assert (entry.format, entry.proposer, entry.round, entry.wall_ms) == (4, 1, 2, StoppedWall().unix_ms())
+    assert (entry.format, entry.proposer, entry.round, entry.wall_ms) == (MINIMUM, 1, 2, StoppedWall().unix_ms())
 
 
-def test_an_entry_of_the_first_level_has_the_bytes_that_earlier_releases_write() -> None:
+def test_an_entry_of_the_minimum_level_has_the_bytes_that_the_previous_release_writes() -> None:
     (payload,) = payloads_for([put(b"key", b"value")])
-    assert payload.hex() == "0804110100000000000000180220012a0e620c0a036b6579120576616c75653880d095ffbc31"
-
-
-def test_a_leader_below_level_12_proposes_only_deletes_on_which_release_0_4_agrees() -> None:
-    (payload,) = payloads_for([txn(then=[delete(b"a", b"b"), delete(b"k", prev_kv=True)])])
-    (command,) = EntryPayload.FromString(payload).commands
-    assert Command.FromString(command) == txn(then=[delete(b"a", b"b"), delete(b"k", b"k\0", prev_kv=True)])
+    assert payload.hex() == "0810110100000000000000180220012a0e620c0a036b6579120576616c75653880d095ffbc31"
 
 
 def test_no_two_entries_are_equal() -> None:

@@ -8,15 +8,12 @@ from tests.simulation.stack.scenarios.quiet_shard import Api, Case, Outage, repl
 
 pytestmark = pytest.mark.simulation
 
-CASES = [
-    *(Case(api, outage) for api in Api for outage in Outage),
-    *(Case(api, Outage.RESET, has_older_successor=True) for api in Api),
-]
+CASES = [Case(api, outage) for api in Api for outage in Outage]
 QUICK_CASES = [Case(Api.TRANSACTION, Outage.RESET), Case(Api.ETCD, Outage.BROKEN_LINK)]
 
 
 def name(case: Case) -> str:
-    return f"{case.api}-{case.outage}{'-older_successor' if case.has_older_successor else ''}"
+    return f"{case.api}-{case.outage}"
 
 
 @pytest.mark.deep

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from ostraka._shared.waiting import within
+from ostraka._util.waiting import within
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import Heartbeat, HeartbeatAck, TakeOver
 from ostraka_server.shard.transfer import TransferFailure, hand_over, transfer

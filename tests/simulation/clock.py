@@ -49,7 +49,7 @@ class Clock:
 
 
 class WallClock:
-    """An `ostraka.clock.WallClock` that runs at the rate of the machine's monotonic clock and can be set."""
+    """An `ostraka._util.clock.WallClock` that runs at the rate of the machine's monotonic clock and can be set."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

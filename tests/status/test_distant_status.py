@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from ostraka._health.verdict import Health, verdict_of
-from ostraka.cli.commands.operations.status import LAST_REQUEST_S
-from ostraka.cli.survey import survey
+from ostraka._cli.commands.operations.status import LAST_REQUEST_S
+from ostraka._cli.survey import survey
+from ostraka._protocol.health.verdict import Health, verdict_of
 from ostraka_server.status.overview import Overview
 from tests.simulation.stack.simulator.cluster import DEFAULTS, run
 from tests.simulation.stack.simulator.sites import MBIT, Distance

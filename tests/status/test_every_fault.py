@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import pytest
 
-from ostraka._health.verdict import Health
-from ostraka.cli.commands.operations.status import check
+from ostraka._cli.commands.operations.status import check
+from ostraka._protocol.health.verdict import Health
 from ostraka_server.config import Access, Placement
 from ostraka_server.peers.links import GRACE_S
 from ostraka_server.status.overview import Overview

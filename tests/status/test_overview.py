@@ -184,7 +184,7 @@ def test_the_locks_of_remote_shards_come_from_their_leaders_and_omitted_shards_a
         locks=[{"name": b"a", "shard": 1}, {"name": b"h", "shard": 2, "holder": "db1:7"}],
     ).SerializeToString()
     found = asyncio.run(with_a_second_node(node, wire).document())
-    listed = [{"name": "h", "holder": "db1:7", "held_ms": 0, "waiting": 0}]
+    listed = [{"name": "h", "id": "h", "holder": "db1:7", "held_ms": 0, "waiting": 0}]
     assert found["locks"] == {"held": 7, "waiting": 2, "unknown_shards": 1, "list": listed}
     assert found["transactions"]["unknown_shards"] == 1
     assert [shard["behind"] for shard in found["shards"]] == [{"n1": 0}, {"n2": 0}, {"n3": None}]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka._health.survey import Survey
-from ostraka._health.verdict import verdict_of
+from ostraka._protocol.health.survey import Survey
+from ostraka._protocol.health.verdict import verdict_of
 from ostraka.v1.cluster_pb2 import MembersResponse, NodesResponse, ShardMove, ShardPlacement, StatusResponse
 from ostraka_server.status.shard_map import describe_placement
 from tests.rigs.node.metered import MeteredNode

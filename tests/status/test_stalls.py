@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 import pytest
 
-from ostraka_server.status.problems import Kind
+from ostraka_server.status.problems import Finding, Kind
 from ostraka_server.status.stalls import REMEMBERED_S, Stalls
+from ostraka_server.status.thread_waits import ThreadWaits
 from tests.rigs.clocks import ManualClock, turns
 
 SLOW_DISK = Kind.DISK_SLOW.problem("The disk is slow.", "it was slow")
@@ -22,22 +24,34 @@ class SleepingClock(ManualClock):
         await woken.wait()
 
 
-def kinds_after(steps: list[tuple[float, float]], long_sync_s: float = 0.6) -> list[tuple[str, bool]]:
-    """Let time pass in steps, each with its length and its CPU time. The event loop runs only between them."""
+def kinds_after(
+    steps: list[tuple[float, float]],
+    long_sync_s: float = 0.6,
+    *,
+    reads: bool = False,
+    run_queue_share: float = 0.0,
+    of_disk: Sequence[Finding] = (SLOW_DISK, LONG_SYNC, FULL_DISK),
+) -> list[tuple[str, bool]]:
+    """Let time pass in steps, each with its length and its CPU time. The event loop runs only between them.
+
+    If it `reads`, it reads from a disk in every step. It spends a share of the remaining time in the run queue.
+    """
 
     async def main() -> list[tuple[str, bool]]:
         clock = SleepingClock()
         cpu_s = 0.0
-        stalls = Stalls("n1", clock, lambda: cpu_s)
+        waits = ThreadWaits()
+        stalls = Stalls("n1", clock, lambda: cpu_s, lambda: waits)
         stalls.note_log(1)
         task = asyncio.create_task(stalls.run())
         for seconds, used_s in steps:
             await turns()
             cpu_s += used_s
+            waits = ThreadWaits(waits.blocks_read + reads, waits.run_queue_s + run_queue_share * (seconds - used_s))
             clock.advance(seconds)
         await turns()
         task.cancel()
-        found = stalls.attribute([SLOW_DISK, LONG_SYNC, FULL_DISK], long_sync_s)
+        found = stalls.attribute(of_disk, long_sync_s)
         return [(finding.kind, finding.warning) for finding in found]
 
     return asyncio.run(main())
@@ -60,6 +74,18 @@ THROTTLED = [(0.01, 0.01), (0.09, 0.0)]
 )
 def test_the_cause_follows_the_stalls(steps: list[tuple[float, float]], expected: list[tuple[str, bool]]) -> None:
     assert kinds_after(steps) == expected
+
+
+@pytest.mark.parametrize(("run_queue_share", "expected"), [(0.0, UNCHANGED), (1.0, STARVED)])
+def test_a_loop_that_reads_from_a_disk_lacks_cpu_only_in_the_run_queue(
+    run_queue_share: float, expected: list[tuple[str, bool]]
+) -> None:
+    assert kinds_after(THROTTLED * 35, reads=True, run_queue_share=run_queue_share) == expected
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(2, []), (5, [("disk_slow", False)])])
+def test_long_waits_for_reads_are_reported_even_without_slow_syncs(seconds: int, expected: list[object]) -> None:
+    assert kinds_after([(0.5, 0.0)] * 2 * seconds, reads=True, of_disk=()) == expected
 
 
 def test_one_pause_explains_a_sync_of_its_length_but_not_a_longer_one_or_a_slow_disk() -> None:

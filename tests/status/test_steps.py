@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka.v1.cluster_pb2 import NodesRequest
 from ostraka.v1.top_pb2 import TopRequest
 from ostraka.v1.transaction_pb2 import Attempt, Staged

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from ostraka._health.verdict import Health, verdict_of
-from ostraka.cli.survey import survey
+from ostraka._cli.survey import survey
+from ostraka._protocol.health.verdict import Health, verdict_of
 from ostraka.errors import TooLarge
 from ostraka_server.config import Log, Placement, Store
 from ostraka_server.gateway.routing import FIRST_GROUP

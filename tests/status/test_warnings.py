@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka._health.verdict import Health, verdict_of
-from ostraka.cli.survey import survey
+from ostraka._cli.survey import survey
+from ostraka._protocol.health.verdict import Health, verdict_of
 from ostraka.errors import Overloaded
 from ostraka_server.status.overview import Overview
 from ostraka_server.status.problems import LIMIT_REPORTED_S
@@ -74,7 +74,7 @@ def test_an_upgrade_is_reported_until_it_is_finished():
         for host in cluster.nodes[:2]:
             await upgrades.replace(cluster, host)
         (warning,) = await warnings(cluster)
-        assert "is unfinished" in warning and ": n3 still runs release 0.1." in warning
+        assert "is unfinished" in warning and ": n3 still runs release 0.9." in warning
 
         await upgrades.replace(cluster, cluster.nodes[2])
         (warning,) = await warnings(cluster)

@@ -15,11 +15,11 @@ from random import Random
 import pytest
 
 import ostraka
-from ostraka._devcluster import ports
-from ostraka._shared import extras
+from ostraka._util import extras
 from ostraka.testing import Cluster, ClusterError
 from ostraka.testing._baseline import Baseline, Stored
 from ostraka.testing._cleanup import restore
+from ostraka.testing._devcluster import ports
 
 pytestmark = pytest.mark.e2e
 
@@ -224,7 +224,7 @@ def test_the_start_is_repeated_if_another_program_takes_a_port(monkeypatch):
             with ports.reserved(count) as free:
                 yield [*free[1:], taken.pop()] if taken else free
 
-        monkeypatch.setattr("ostraka.testing.cluster.reserved", reserved)
+        monkeypatch.setattr("ostraka.testing._cluster.reserved", reserved)
         with Cluster(1) as cluster:
             assert (taken, cluster.leader().name) == ([], "n1")
 

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from ostraka._devcluster import ports
+from ostraka.testing._devcluster import ports
 
 
 @pytest.fixture

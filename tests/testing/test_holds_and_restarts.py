@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import ostraka
-from ostraka._devcluster import ports
 from ostraka.testing import Cluster, ClusterError
+from ostraka.testing._devcluster import ports
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -91,6 +91,6 @@ def test_a_wait_fails_if_a_node_exits_during_its_last_attempt(cluster, monkeypat
 def test_the_status_of_another_cluster_does_not_count(cluster, monkeypatch):
     monkeypatch.setattr(cluster, "_id", cluster._id ^ 1)
     monkeypatch.setattr(cluster, "_timeout", 0)
-    monkeypatch.setattr("ostraka.testing.cluster.STATUS_TIMEOUT_S", 60)
+    monkeypatch.setattr("ostraka.testing._cluster.STATUS_TIMEOUT_S", 60)
     with pytest.raises(ClusterError, match="another program responds at the address of n1"):
         cluster.wait_until_healthy()

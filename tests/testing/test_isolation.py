@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from ostraka import Client, QuotaExceeded, aio
-from ostraka._routing import ambient
-from ostraka.testing import ClusterMixin, _pool, mixin, run_jobs
+from ostraka._core.routing import registry
+from ostraka.testing import ClusterMixin, _pool, run_jobs
+from ostraka.testing import _mixin as mixin
 from tests.client.internals import held_leases
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -20,7 +21,9 @@ OPTIONS = {"nodes": 1}
 @pytest.fixture(scope="module")
 def pool():
     with pytest.MonkeyPatch.context() as patch, closing(_pool.Pool(OPTIONS)) as pool:
-        patch.setattr(ambient, "clients", type(ambient.clients)())  # The clients of other modules stay where they are.
+        patch.setattr(
+            registry, "clients", type(registry.clients)()
+        )  # The clients of other modules stay where they are.
         pool.share()
         yield pool
 

@@ -61,14 +61,14 @@ def test_the_first_error_is_raised_and_its_job_is_retried_later(cluster, client)
 
 
 def test_a_released_job_runs_once_and_does_not_hide_the_others(client):
-    queue = client.queue("jobs", max_deliveries=5)
+    queue = client.queue("jobs", max_deliveries=5, backoff=None)
     done(queue.put_many(["a", "b"]))
     assert done(run_jobs(queue, lambda job: job.release())) == 2
     assert summary(queue) == [("a", "ready", 1), ("b", "ready", 1)]
 
 
 def test_the_claim_of_a_typed_job_can_be_broken(cluster, client):
-    queue = client.typed(int).queue("jobs")
+    queue = client.typed(int).queue("jobs", backoff=None, max_deliveries=None)
     done(queue.put(1))
     with pytest.raises(JobLost):
         done(run_jobs(queue, cluster.break_lock))
@@ -104,7 +104,7 @@ def test_a_handler_sees_the_uncommitted_rows_of_a_django_test(tmp_path):
 
 
 def test_mistakes_are_raised(client):
-    queue = client.typed(int).queue("jobs")
+    queue = client.typed(int).queue("jobs", backoff=None, max_deliveries=None)
     done(queue.raw.put("seven"))
     with pytest.raises(InvalidValue):
         done(run_jobs(queue, repr))

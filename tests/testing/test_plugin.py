@@ -29,7 +29,7 @@ def test_unrelated(pytestconfig):
     plugin = pytestconfig.pluginmanager.get_plugin("ostraka.testing.plugin")
     assert pytestconfig.pluginmanager.get_hookcallers(plugin) == []
     loaded = {name for name in sys.modules if name.startswith(("ostraka", "google.protobuf", "grpc", "h2"))}
-    assert loaded == {"ostraka", "ostraka._aliases", "ostraka.testing", "ostraka.testing.plugin"}
+    assert loaded == {"ostraka", "ostraka.testing", "ostraka.testing.plugin"}
 """
 
 
@@ -93,11 +93,11 @@ def test_a_cluster_is_replaced_only_if_it_cannot_be_reset():
 @pytest.mark.long
 def test_the_guide_and_the_isolation_of_tests_with_xdist(run):
     """The guide's examples and the untidy tests pass, and the fenced example fails without its fence."""
-    (fenced,) = (text for text in EXAMPLES if ", fence=lock" in text)
+    (fenced,) = (text for text in EXAMPLES if "break_lock" in text)
     output = run(
         *("-n2", "--dist=loadfile"),
         test_guide="\n".join(EXAMPLES),
-        test_unfenced=ONE_NODE + fenced.replace(", fence=lock", ""),
+        test_unfenced=ONE_NODE + fenced.replace('{order}"):', '{order}", fence=False):'),
         test_untidy=ONE_NODE + UNTIDY,
     )
     assert f"\n1 failed, {GUIDE.count('def test_') + 6} passed in" in output, output

@@ -33,11 +33,12 @@ def record(event):
 
 TESTS = """
 import asyncio, functools, os, pytest, ostraka, shop
-from ostraka.testing import Cluster
+from ostraka.testing import Cluster, real_clients
 
 REAL, TOKEN_FILE = os.environ["OSTRAKA_ENDPOINTS"], os.environ["OSTRAKA_TOKEN_FILE"]
 explicit = ostraka.Client("localhost:" + REAL.split(":")[1])
 lazy = functools.cache(lambda: ostraka.Client.from_env(timeout=60))
+lazy_by_hand = functools.cache(lambda: ostraka.Client(REAL, token_file=TOKEN_FILE, timeout=60))
 
 @pytest.fixture
 def ostraka_options():
@@ -45,7 +46,7 @@ def ostraka_options():
 
 @pytest.fixture(scope="session")
 def real():
-    with ostraka.Client(REAL, token_file=TOKEN_FILE, timeout=60) as client:
+    with real_clients(), ostraka.Client(REAL, token_file=TOKEN_FILE, timeout=60) as client:
         yield client
 
 @pytest.fixture
@@ -60,7 +61,7 @@ def test_clients_follow(real, seeded, ostraka_cluster, ostraka_client):
         assert ostraka_cluster.endpoints in repr(client)
         client.increment("count")
     assert ostraka_cluster.endpoints in repr(ostraka.Client())
-    assert ostraka_cluster.endpoints not in repr(explicit)
+    assert all(ostraka_cluster.endpoints in repr(client) for client in (explicit, lazy_by_hand()))
     assert asyncio.run(shop.aio_client.increment("count")) == 7
     assert (ostraka_client.get("seed").text, real.get("order").text) == ("1", "paid")
     shop.jobs.put("job")
@@ -95,7 +96,19 @@ def test_the_token_is_that_of_the_test(ostraka_cluster, monkeypatch):
     with pytest.raises(ostraka.PermissionDenied):
         shop.client.put("other", "2")
 
-def test_an_explicit_client_follows_only_on_request(real, ostraka_cluster):
+@pytest.fixture(scope="module")
+def between_tests():
+    return lazy_by_hand().get("order")
+
+def test_a_client_that_a_test_has_created_stays_redirected(between_tests):
+    assert between_tests is None
+
+def test_a_real_client_follows_after_its_block_or_on_request(real, ostraka_cluster):
+    with real_clients():
+        client = ostraka.Client(REAL, token_file=TOKEN_FILE, timeout=60)
+        assert client.get("order").text == "paid" and shop.client.get("order") is None
+    assert client.get("order") is None
+
     with ostraka_cluster.redirect(real):
         assert real.get("order") is None
     assert real.get("order").text == "paid"
@@ -122,7 +135,7 @@ def test_the_clients_of_an_application_use_the_test_cluster(run):
         variables = {"OSTRAKA_ENDPOINTS": real.endpoints, "OSTRAKA_TOKEN_FILE": str(real.admin_token_file)}
         conftest = f"import os\ndel os.environ['OSTRAKA_CA']\nos.environ.update({variables})"
         output = run(conftest=conftest, shop=SHOP, test_shop=TESTS)
-        assert "\n10 passed in" in output and "Warning" not in output, output
+        assert "\n11 passed in" in output and "Warning" not in output, output
         assert [row.key for row in client.range(prefix="")] == [b"flags/real", b"order"]
 
 

@@ -8,9 +8,9 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from ostraka.tls import MadeOfFiles, Tls
-from ostraka.transport import TransportError
-from ostraka.transport.grpc import GrpcTransport
+from ostraka._transport import TransportError
+from ostraka._transport.grpc import GrpcTransport
+from ostraka._transport.tls import MadeOfFiles, Tls
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.config import Address, Limits

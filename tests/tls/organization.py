@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from ostraka.tls import Tls
+from ostraka._transport.tls import Tls
 from ostraka_server import config
 from ostraka_server.tls.certificates import Certificates
 

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from ostraka.tls import NODE_NAME
+from ostraka._protocol.certificate_names import NODE_NAME
 
 FAULTS = "no clientAuth", "no serverAuth", "expired", "not yet valid", "no node name", "no shared name", "no host"
 

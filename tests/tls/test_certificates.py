@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import ssl
 import subprocess
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from ostraka.tls import CertificateError
+from ostraka._transport.tls import CertificateError, Tls, client_contexts
 from ostraka_server.tls.certificates import Certificates, names_in
 from tests.certificates import create_certs
 from tests.e2e.harness import tool
+from tests.tls.handshakes import handshake
 from tests.tls.listeners import settings
+from tests.tls.organization import NODE_NAMES, Organization
 
 
 def test_whether_a_client_certificate_is_required_depends_on_the_port(tmp_path: Path) -> None:
@@ -30,11 +33,21 @@ def test_whether_a_client_certificate_is_required_depends_on_the_port(tmp_path: 
     )
 
 
+def test_the_http_port_accepts_no_certificate_or_one_that_the_client_port_would(tmp_path: Path) -> None:
+    organization = Organization(tmp_path)
+    port = Certificates(replace(organization.settings("n1", "root", NODE_NAMES, "people"), http_ca=None)).http
+    for client in Tls(organization.crt("root")), organization.client("shop"), organization.client("n2"):
+        handshake(port, client_contexts(client).get())
+    with pytest.raises(ssl.SSLCertVerificationError, match="not from a CA for clients"):
+        handshake(port, client_contexts(organization.client("mail")).get())
+
+
 def test_the_expiry_follows_the_current_file(tmp_path: Path) -> None:
     certificates = Certificates(settings(create_certs(tmp_path, "n1", days=3)))
     now = datetime.now(UTC)
     assert certificates.expiry() == pytest.approx((now + timedelta(days=3)).timestamp(), abs=60)
     create_certs(tmp_path, "n1", days=9)
+    certificates.reload()
     assert certificates.expiry() == pytest.approx((now + timedelta(days=9)).timestamp(), abs=60)
 
 
@@ -64,6 +77,7 @@ def test_the_expiry_is_that_of_the_certificate_in_use(tmp_path: Path) -> None:
     certificates = Certificates(settings(create_certs(tmp_path / "certs", "n1", days=3)))
     before = certificates.expiry()
     (create_certs(tmp_path / "new", "n1", days=90) / "n1.crt").replace(tmp_path / "certs" / "n1.crt")
+    certificates.reload()
     assert certificates.expiry() == before, "the new certificate must not be used before its key arrives"
 
 

@@ -68,6 +68,7 @@ def test_the_ca_of_the_clients_is_reported_until_its_file_has_a_successor(organi
         f"The CA 'CN=short' in {setting} of n1 has expired" for setting in ("tls.client_ca", "tls.http_ca")
     ]
     organization.crt("short").write_bytes(organization.crt("people").read_bytes())
+    certificates.reload()
     assert warnings(certificates, wall) == []
 
 

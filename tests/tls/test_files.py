@@ -9,11 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from ostraka.clock import SystemWallClock, WallClock
-from ostraka.tls import NODE_NAME, client_contexts
+from ostraka._protocol.certificate_names import NODE_NAME
+from ostraka._transport.tls import client_contexts
+from ostraka._util.clock import SystemWallClock, WallClock
 from ostraka_server.tls.certificates import Certificates
 from ostraka_server.tls.faults import Expected, why_rejected
-from ostraka_server.tls.files import NodeFiles
+from ostraka_server.tls.files import InUse, NodeFiles
 from ostraka_server.tls.node_names import NameCheck
 from tests.certificates import create_certs
 from tests.tls.listeners import settings
@@ -33,16 +34,21 @@ def follow(certs: Path, wall: WallClock | None = None) -> NodeFiles:
     return NodeFiles(*files, expected, NameCheck([NODE_NAME]), wall or SystemWallClock())
 
 
+def reloaded(files: NodeFiles) -> InUse:
+    files.reload()
+    return files.get()
+
+
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_renewal_with_a_new_fault_is_not_used(fault: str, certs: Path, caplog: pytest.LogCaptureFixture) -> None:
     files = follow(certs)
-    before = files.get().cert
+    before = reloaded(files).cert
     renew(certs, fault)
-    assert files.get().cert == files.get().cert == before
+    assert reloaded(files).cert == reloaded(files).cert == before
     assert caplog.text.count("n1.crt is not used, because") == 1
 
     corrected = renew(certs)
-    assert files.get().cert.pem == corrected
+    assert reloaded(files).cert.pem == corrected
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -50,7 +56,7 @@ def test_a_fault_that_the_node_started_with_does_not_prevent_a_renewal(fault: st
     renew(certs, fault)
     files = follow(certs)
     renewed = renew(certs, fault)
-    assert files.get().cert.pem == renewed
+    assert reloaded(files).cert.pem == renewed
 
 
 @pytest.mark.parametrize("fault", ["no node name", "no shared name", "no host"])
@@ -58,35 +64,35 @@ def test_an_old_fault_does_not_hide_a_new_one(fault: str, certs: Path) -> None:
     first = renew(certs, "no clientAuth")
     files = follow(certs)
     renew(certs, "no clientAuth", fault)
-    assert files.get().cert.pem == first
+    assert reloaded(files).cert.pem == first
 
 
 def test_a_certificate_is_used_once_its_ca_has_been_added(certs: Path, tmp_path: Path) -> None:
     files = follow(certs)
-    before = files.get().cert
+    before = reloaded(files).cert
     other = create_certs(tmp_path / "other", "n1")
     for name in "n1.crt", "n1.key":
         (other / name).replace(certs / name)
-    assert files.get().cert == before
+    assert reloaded(files).cert == before
 
     (other / "ca.crt").replace(certs / "ca.crt")
-    assert files.get().cert.pem == (certs / "n1.crt").read_bytes()
+    assert reloaded(files).cert.pem == (certs / "n1.crt").read_bytes()
 
 
 def test_the_decision_is_repeated_when_a_certificate_becomes_valid_or_expires(certs: Path) -> None:
     now = [SystemWallClock().unix_ms() / 1000]
     files = follow(certs, SimpleNamespace(unix_ms=lambda: int(1000 * now[0])))
     renewed = renew(certs, "not yet valid")
-    first = files.get()
+    first = reloaded(files)
 
     now[0] += DAY_S / 2
-    assert files.get() is first
+    assert reloaded(files) is first
     now[0] += DAY_S
-    second = files.get()
+    second = reloaded(files)
     assert second is not first and second.cert == first.cert, "OpenSSL's own clock has not advanced"
 
     now[0] += 400 * DAY_S
-    assert files.get().cert.pem == renewed
+    assert reloaded(files).cert.pem == renewed
 
 
 @pytest.mark.parametrize("has_memory_files", [True, False])
@@ -95,6 +101,7 @@ def test_new_contexts_get_the_previous_certificate(has_memory_files: bool, certs
         monkeypatch.delattr(os, "memfd_create", raising=False)
     certificates = Certificates(settings(certs))
     renew(certs, "no clientAuth")
+    certificates.reload()
 
     callers: list[ssl.SSLContext] = [certificates.to_replicas.get(), client_contexts(certificates.as_client).get()]
     assert [why_rejected(caller, certificates.replicas.get(), "localhost") for caller in callers] == ["", ""]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 import ssl
 import subprocess
@@ -16,15 +15,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from ostraka import aio
+from ostraka._transport import TransportError
+from ostraka._transport import grpc as grpc_transport
+from ostraka._transport.tls import CertificateError, MadeOfFiles, Tls, client_contexts
 from ostraka.errors import Status
-from ostraka.parsing.x509 import certificates
-from ostraka.tls import CertificateError, GrpcCredentials, MadeOfFiles, Tls, bundled_cas
-from ostraka.transport import TransportError
-from ostraka.transport import grpc as grpc_transport
 from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
+from ostraka_server.tls.grpcio_credentials import GrpcCredentials, Pem
+from ostraka_server.tls.pem import cas_in, read_ca
 from tests.certificates import create_certs, node_ca
 from tests.e2e.harness import tool
 from tests.rigs.engines import both_engines
@@ -106,8 +105,7 @@ def test_other_key_types_are_rejected_at_startup_and_on_renewal(
     message = rf"n1\.crt has a key type that gRPC does not support \({key_type}\)"
     with pytest.raises(CertificateError, match=message):
         node(certs)
-    with pytest.raises(CertificateError, match=message):
-        aio.Client("db1", cert=certs / "n1.crt", key=certs / "n1.key")
+    running.reload()
     assert (presented(), running.expiry()) == before
     assert f"({key_type})" in caplog.text
 
@@ -119,9 +117,9 @@ def test_an_unsupported_ca_is_rejected_unless_it_is_one_of_several(certs: Path, 
     issue(tmp_path, "ca", NEW_KEY[key_type])
     unsupported = (tmp_path / "ca.crt").read_bytes()
     with pytest.raises(CertificateError, match=rf"the CA in .*\({key_type}\)"):
-        Tls(tmp_path / "ca.crt").read()
+        read_ca(tmp_path / "ca.crt")
     (tmp_path / "ca.crt").write_bytes(unsupported + (certs / "ca.crt").read_bytes())
-    assert connects(node(certs), Tls(tmp_path / "ca.crt"))
+    assert connects(node(certs, client_ca=tmp_path / "ca.crt"), mutual(certs))
     (certs / "n1.crt").write_bytes((certs / "n1.crt").read_bytes() + unsupported)
     with pytest.raises(CertificateError, match=rf"an intermediate CA in .*\({key_type}\)"):
         node(certs)
@@ -178,10 +176,9 @@ def test_an_expired_ca_alone_is_not_trusted(certs: Path) -> None:
 
 def test_the_selection_of_cas_follows_the_clock(certs: Path) -> None:
     old, new = reissued_ca(certs, -9, 3), reissued_ca(certs, 1, 9)
-    tls, today, day = Tls(certs / "both.crt"), datetime.now(UTC).timestamp(), 0
-    (certs / "both.crt").write_bytes(old + new)
+    today, day = datetime.now(UTC).timestamp(), 0
     wall = SimpleNamespace(unix_ms=lambda: 1000 * (today + day * 86_400))
-    credentials = GrpcCredentials(MadeOfFiles(tls.files, tls.read), lambda pem: pem.ca.split(), wall)
+    credentials = GrpcCredentials(MadeOfFiles((), lambda: Pem(old + new, b"", b"")), lambda pem: pem.ca.split(), wall)
     for day, expected in ((0, old), (2, old + new), (4, new), (0, old)):
         assert credentials.get() == expected.split(), day
         assert credentials.get() is credentials.get()
@@ -189,14 +186,11 @@ def test_the_selection_of_cas_follows_the_clock(certs: Path) -> None:
 
 @pytest.fixture
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Point the default CA locations at a directory in which only bundled.pem exists, with an unrelated CA."""
-    for variable in ("SSL_CERT_FILE", "SSL_CERT_DIR", GRPC_ROOTS):
-        monkeypatch.delenv(variable, raising=False)
+    """Point the system's CAs at cert.pem and certs/, which do not exist, in a directory with an unrelated ca.crt."""
     root = create_certs(tmp_path / "machine", "unrelated")
-    shutil.copy(root / "ca.crt", root / "bundled.pem")
-    paths = ssl.get_default_verify_paths()._replace(openssl_cafile=f"{root}/cert.pem", openssl_capath=f"{root}/certs")
-    monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: paths)
-    monkeypatch.setattr("ostraka.tls.bundled_cas", lambda: root / "bundled.pem")
+    monkeypatch.delenv(GRPC_ROOTS, raising=False)
+    monkeypatch.setenv("SSL_CERT_FILE", f"{root}/cert.pem")
+    monkeypatch.setenv("SSL_CERT_DIR", f"{root}/certs")
     return root
 
 
@@ -205,19 +199,9 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     ("file", "variables", "trusted"),
     [
         ("cert.pem", {}, True),
-        ("certs/0123abcd.0", {}, True),
-        ("certs/not-hashed.crt", {}, False),
-        ("bundled.pem", {}, True),
-        ("bundled.pem", {"SSL_CERT_FILE": "ca.crt"}, True),
-        ("bundled.pem", {GRPC_ROOTS: "missing"}, True),
         ("own.pem", {}, False),
-        ("own.pem", {"SSL_CERT_FILE": "own.pem"}, True),
-        ("cert.pem", {"SSL_CERT_FILE": "ca.crt"}, False),
-        ("own/0123abcd.0", {"SSL_CERT_DIR": f"missing{os.pathsep}own"}, True),
         ("own.pem", {GRPC_ROOTS: "own.pem"}, True),
-        ("own.pem", {GRPC_ROOTS: "ca.crt", "SSL_CERT_FILE": "own.pem"}, True),
         ("cert.pem", {GRPC_ROOTS: "ca.crt"}, False),
-        ("bundled.pem", {GRPC_ROOTS: "ca.crt"}, False),
     ],
 )
 def test_the_cas_that_are_trusted_by_default(
@@ -226,7 +210,6 @@ def test_the_cas_that_are_trusted_by_default(
     monkeypatch.chdir(machine)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    (machine / file).parent.mkdir(exist_ok=True)
     shutil.copy(certs / "ca.crt", machine / file)
     assert connects(node(certs), Tls()) is trusted
 
@@ -236,23 +219,15 @@ def test_an_explicit_ca_replaces_the_defaults(certs: Path, machine: Path) -> Non
     assert not connects(node(certs), Tls(machine / "ca.crt"))
 
 
-@pytest.mark.filterwarnings("ignore:Parsed a serial number")
-def test_the_cas_bundled_with_grpc_are_found_and_read_correctly() -> None:
-    pem = bundled_cas().read_bytes()
-    expected = [
-        (ca.not_valid_before_utc.timestamp(), ca.not_valid_after_utc.timestamp())
-        for ca in x509.load_pem_x509_certificates(pem)
-    ]
-    assert len(expected) > 50
-    assert [(ca.not_before, ca.not_after) for ca in certificates(pem)] == expected
+@pytest.mark.usefixtures("machine")
+def test_a_missing_file_in_grpcs_variable_does_not_enable_the_systems_cas(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(GRPC_ROOTS, "missing.pem")
+    with pytest.raises(CertificateError, match=r"cannot read missing\.pem"):
+        client_contexts(Tls())
 
 
-@pytest.mark.deep
-def test_a_damaged_certificate_is_skipped_without_affecting_the_next(certs: Path) -> None:
+def test_a_damaged_ca_is_skipped_without_affecting_the_next(certs: Path) -> None:
     pem = (certs / "ca.crt").read_text()
-    der, intact = ssl.PEM_cert_to_DER_cert(pem), certificates(pem.encode())
-    for at in range(len(der)):
-        assert certificates((ssl.DER_cert_to_PEM_cert(der[:at]) + pem).encode()) == intact
-        for byte in (b"\x00", b"\x80", b"\xff"):
-            changed = ssl.DER_cert_to_PEM_cert(der[:at] + byte + der[at + 1 :])
-            assert certificates((changed + pem).encode())[-1:] == intact
+    der = ssl.PEM_cert_to_DER_cert(pem)
+    for length in range(len(der)):
+        assert cas_in((ssl.DER_cert_to_PEM_cert(der[:length]) + pem).encode()) == cas_in(pem.encode()) != {}

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from ostraka._shared.waiting import within
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
+from ostraka._util.waiting import within
 from ostraka_server.config import Address
 from ostraka_server.tls.certificates import Certificates
 from ostraka_server.tls.listening import HANDSHAKES_MAX, listen
@@ -91,13 +91,15 @@ def test_renewed_files_apply_to_the_next_connection(
     certs = create_certs(tmp_path, "n1", "n2")
 
     async def connect() -> None:
-        async with listening(certificates_of(certs, "n1")) as address:
+        certificates = certificates_of(certs, "n1")
+        async with listening(certificates) as address:
             serial_numbers = []
             for _ in range(2):
                 _, writer = await asyncio.open_connection(*address, ssl=certificates_of(certs, "n2").to_replicas.get())
                 serial_numbers.append(writer.get_extra_info("peercert")["serialNumber"])
                 writer.close()
                 create_certs(certs, "n1")
+                certificates.reload()
             assert len(set(serial_numbers)) == 2
 
     run(loop, connect())

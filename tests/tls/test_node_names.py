@@ -10,13 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.clock import BootClock
+from ostraka._transport.tls import CertificateError, client_contexts
+from ostraka._util.clock import BootClock
 from ostraka.errors import Status
-from ostraka.tls import CertificateError, client_contexts
 from ostraka_server.config import Address, Config, ConfigError
 from ostraka_server.peers.sockets import TcpSockets
 from ostraka_server.tls.certificates import Certificates, shared_ca_problem
 from ostraka_server.tls.node_names import NameCheck
+from ostraka_server.tls.pem import cas_in
 from tests.certificates import create_certs
 from tests.rigs.engines import both_engines
 from tests.tls.handshakes import Contexts, grpc_status, handshake
@@ -91,7 +92,7 @@ def test_grpc_ports_accept_only_clients_and_nodes(
 def test_appending_a_client_certificate_does_not_make_a_stranger_a_client(organization: Organization) -> None:
     organization.issue("nodes", "shop")  # The key of a client is not that of a CA.
     organization.issue("forged", "nodes", "mail.example.com")
-    check = NameCheck(NODE_NAMES, organization.crt("clients"))
+    check = NameCheck(NODE_NAMES, cas_in(organization.crt("clients").read_bytes()))
     assert check(organization.crt("shop").read_bytes()) == ""
     assert check(organization.crt("mail").read_bytes() + organization.crt("shop").read_bytes())
     assert check(organization.crt("forged").read_bytes())

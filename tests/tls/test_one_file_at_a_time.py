@@ -1,4 +1,4 @@
-"""The certificate, key and CA files are replaced one at a time, and each change applies to the next connection."""
+"""The certificate, key and CA files are replaced one at a time, and each change applies after the next reload."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from ostraka.tls import Tls as ClientTls
-from ostraka.transport import TransportError
-from ostraka.transport.grpc import GrpcTransport
+from ostraka._transport import TransportError
+from ostraka._transport.grpc import GrpcTransport
+from ostraka._transport.tls import Tls as ClientTls
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.config import Address, Limits, Tls
 from ostraka_server.tls import listening
@@ -144,6 +144,7 @@ def test_a_port_presents_a_certificate_that_was_renewed_with_the_same_key(
         async with serving(port, certificates) as number:
             assert not await connects(port, number, ca=other, own=caller)
             replace(certs / "n1.crt", signed_again(certs / "n1.crt", other, timedelta(days=1)))
+            certificates.reload()
             assert await connects(port, number, ca=other, own=caller)
 
     expiry = certificates.expiry()
@@ -168,6 +169,7 @@ def test_a_port_keeps_the_old_pair_until_both_files_are_new(
             for name, ca in zip(order, (caller, other), strict=True):
                 assert certificates.expiry() == expiry
                 replace(certs / name, (other / name).read_bytes())
+                certificates.reload()
                 assert await connects(port, number, ca=ca, own=caller), name
 
     asyncio.run(check())
@@ -185,10 +187,13 @@ def test_a_ca_file_changes_which_certificates_its_ports_accept(
     trusted = shutil.copytree(certs, tmp_path / "trusted")
 
     async def check() -> None:
-        async with serving(port, node(certs)) as number:
+        certificates = node(certs)
+        async with serving(port, certificates) as number:
             replace(certs / changed, before + (other / "ca.crt").read_bytes())
+            certificates.reload()
             assert await connects(port, number, ca=trusted, own=other) == (changed in ("ca.crt", CA_OF[port]))
             replace(certs / changed, before)
+            certificates.reload()
             assert not await connects(port, number, ca=trusted, own=other)
 
     asyncio.run(check())
@@ -203,9 +208,11 @@ def test_a_port_works_while_one_file_is_empty_or_missing(port: str, name: str, c
     other = create_certs(tmp_path / "other", "n2")
 
     async def check() -> None:
-        async with serving(port, node(certs)) as number:
+        certificates = node(certs)
+        async with serving(port, certificates) as number:
             for damage in (lambda: replace(file, b""), file.unlink):
                 damage()
+                certificates.reload()
                 assert await connects(port, number, ca=trusted, own=trusted)
                 assert not await connects(port, number, ca=trusted, own=other)
 
@@ -240,8 +247,10 @@ def test_a_caller_uses_its_one_changed_file(port: str, changed: str, certs: Path
         try:
             if changed == "n2.key":
                 replace(own / "n2.crt", (certs / "n2.crt").read_bytes())
+            caller.reload()
             assert not await is_served()
             replace(own / changed, (certs / changed).read_bytes())
+            caller.reload()
             assert await is_served()
         finally:
             await transport.close()
@@ -261,7 +270,8 @@ def test_a_ca_is_removed_although_another_file_is_not_usable(
     stranger = create_certs(tmp_path / "stranger", "n1")
 
     async def check() -> None:
-        async with serving(port, node(certs)) as number:
+        certificates = node(certs)
+        async with serving(port, certificates) as number:
             assert await connects(port, number, ca=before, own=other)
             if broken == "untrusted pair":
                 for name in "n1.crt", "n1.key":
@@ -271,6 +281,7 @@ def test_a_ca_is_removed_although_another_file_is_not_usable(
                     replace(certs / name, b"")
 
             replace(certs / "ca.crt", (before / "ca.crt").read_bytes())
+            certificates.reload()
             assert not await connects(port, number, ca=before, own=other)
             assert await connects(port, number, ca=before, own=before)
 

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka.txn import Put
-from ostraka.v1.common_pb2 import COMPACTED, NO_LEADER, NOT_UPGRADED, OVERLOADED, SHUTTING_DOWN, Position
+from ostraka.v1.common_pb2 import COMPACTED, NO_LEADER, OVERLOADED, SHUTTING_DOWN, Position
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, Event
 from ostraka_server.gateway.routing import SHARDS_MAX
@@ -16,8 +16,6 @@ from ostraka_server.node.metric_definitions import OF_GATEWAY, OF_GROUP
 from ostraka_server.peers.links import REPORT_EXPIRY_S
 from ostraka_server.shard.watches.watches import STALE_S, UNWATCHED_S, WAIT_S_MAX
 from tests.simulation.stack.helpers.membership import pending, ready
-from tests.simulation.stack.helpers.upgrades import from_older_releases
-from tests.simulation.stack.helpers.upgrades import replace as install_release
 from tests.simulation.stack.simulator.cluster import LIMITS, Cluster, run
 from tests.simulation.stack.simulator.host import Host
 from tests.watches.watch_streams import ALL, Code, Stream
@@ -230,19 +228,6 @@ def test_watches_do_not_count_toward_the_calls_of_a_stream() -> None:
         assert host.up.gateway.tally.errors[OVERLOADED] == 0
 
     run(scenario, size=1, limits=replace(LIMITS, calls_per_stream_max=2))
-
-
-@pytest.mark.deep
-def test_watches_are_rejected_until_the_cluster_has_been_upgraded() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        for host in cluster.nodes[:2]:
-            await install_release(cluster, host)
-        await cluster.sleep(3)
-        for host in cluster.nodes[:2]:
-            assert (await Poll(cluster, host, 1).reply()).error.detail.reason == NOT_UPGRADED
-            assert await Stream(cluster, host, key=b"key").ended() == Code.FAILED_PRECONDITION
-
-    from_older_releases(scenario)
 
 
 @pytest.mark.deep

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka._feed import feed
+from ostraka._protocol.feed import feed
+from ostraka._protocol.position import Position
 from ostraka.errors import Compacted, FutureRevision, InvalidRequest, Overloaded
-from ostraka.position import Position
 from ostraka.txn import Put
 from tests.simulation.stack.simulator.cluster import LIMITS, Cluster, run
 
@@ -115,6 +115,18 @@ def test_a_watch_beyond_the_limit_is_rejected_and_the_others_continue() -> None:
     run(scenario, size=1, limits=replace(LIMITS, watches_max=1))
 
 
+def test_the_history_of_a_key_is_not_limited_by_the_watches() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(timeout=1)
+        for number in range(20):
+            await client.put("key", str(number))
+        async with client.watch("other"):
+            await cluster.sleep(0.1)
+            assert len([version async for version in client.history("key")]) == 20
+
+    run(scenario, size=1, limits=replace(LIMITS, watches_max=1))
+
+
 def test_the_initial_state_is_one_snapshot_over_pages_and_shards(monkeypatch) -> None:
     monkeypatch.setattr(feed, "INITIAL_PAGE_KEYS", 2)
 
@@ -141,7 +153,7 @@ def test_a_watch_of_one_key_or_a_range_sees_no_other_key() -> None:
         await client.txn(then=[Put(key, "") for key in ("a", "b", "b\0", "c")])
         one, absent = await client.watch("b", initial=True), await client.watch("bb", initial=True)
         some = await client.watch("b", "c", initial=True)
-        await client.delete(prefix="")
+        await client.delete(everything=True)
         assert [event.key for event in await drain(one)] == [b"b", b"b"]
         assert [event.key for event in await drain(some)] == [b"b", b"b\0"] * 2
         assert (await drain(absent), absent.position is None) == ([], False)

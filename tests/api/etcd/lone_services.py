@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import EtcdLimits, EtcdRpc, Keyspace

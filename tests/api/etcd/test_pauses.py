@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from ostraka._feed.cursor import Cursor
-from ostraka._feed.feed import Batch
-from ostraka.clock import next_turn
+from ostraka._protocol.feed.cursor import Cursor
+from ostraka._protocol.feed.feed import Batch
+from ostraka._util.clock import next_turn
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka.v1.watch_pb2 import Event

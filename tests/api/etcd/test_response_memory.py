@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.keyspace import EtcdRpc

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import grpc
 
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
 from ostraka_server.api.grpc.orca import LoadService
 from tests.api.loads import SteadyLoad
 

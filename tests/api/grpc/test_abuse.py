@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 from grpc import StatusCode
 
-from ostraka.clock import BootClock, next_turn
-from ostraka.transport.http2 import TlsSession
+from ostraka._transport.http2 import TlsSession
+from ostraka._util.clock import BootClock, next_turn
 from ostraka_server.api.grpc.builtin.connection import INPUT_BYTES_MAX
 from ostraka_server.api.grpc.policy import DEAD_UNANSWERED_MS, HANDSHAKE_TIMEOUT_MS
 from ostraka_server.api.http2.protocol import OUTPUT_BYTES_MAX

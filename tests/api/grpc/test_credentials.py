@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
 from ostraka_server import config
 from ostraka_server.access.guard import client_caller
 from ostraka_server.api.grpc.credentials import credentials_of

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import gzip
 import re
 import zlib
@@ -18,7 +19,9 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
+from ostraka._transport import DETAIL_KEY
 from ostraka.v1 import kv_pb2 as kv
+from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka.v1.exchange_pb2 import ExchangeRequest
 from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka_server.api.grpc.orca import TRAILER
@@ -50,6 +53,7 @@ UNEQUAL_FIELDS = {
     "TTL",
     "load",
     "position",
+    "time",
     "written_unix_ms",
 }
 """The fields of responses that depend on the cluster, on the time or on the division of a stream."""
@@ -91,6 +95,10 @@ def comparable(path: str, response: h2.Response) -> tuple[object, ...]:
         {name: TOO_LARGE.sub("large", value) for name, value in block.items() if value and name not in UNEQUAL_HEADERS}
         for block in response.blocks
     ]
+    for block in blocks:
+        if DETAIL_KEY in block:
+            detail = ErrorDetail.FromString(base64.b64decode(block[DETAIL_KEY] + "=="))
+            block[DETAIL_KEY] = without(detail, UNEQUAL_FIELDS)
     if not response.messages:
         return blocks, None
     kind = METHODS[path.rpartition("/")[2]][1] if is_etcd(path) else GetMessageClass(method_at(path).output_type)

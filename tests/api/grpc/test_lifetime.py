@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
 from ostraka_server.api.grpc.policy import PING_INTERVAL_MIN_MS, PING_STRIKES_MAX
 from ostraka_server.config import Limits
 from tests.api.grpc.draining import expect_first_step, hold, pings

@@ -9,7 +9,7 @@ from random import Random
 import grpc
 import pytest
 
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
 from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka_server.api.v1.command_services import KvService
 from ostraka_server.api.v1.exchange_service import ExchangeService

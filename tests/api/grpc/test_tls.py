@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from ostraka_server.api.grpc.builtin.connection import HANDSHAKE_COST
 from ostraka_server.api.grpc.builtin.server import ITERATION_COST_MAX
 from ostraka_server.config import Limits
@@ -164,10 +164,12 @@ async def test_a_renewal_applies_to_new_connections_and_does_not_disturb_open_on
         return {name for _, name in client.writer.get_extra_info("peercert")["subjectAltName"]}
 
     context = context_of(organization)
-    async with echo_server(None, organization.node("n1")) as echo, connect(echo.address, tls=context) as old:
+    certificates = organization.node("n1")
+    async with echo_server(None, certificates) as echo, connect(echo.address, tls=context) as old:
         await old.send_body(stream := old.start(HOLD), message(b"held"))
         await echo.held.acquire()
         organization.issue("n1", "nodes", "renewed-with-a-longer-name.example.com")
+        certificates.reload()
         async with connect(echo.address, tls=context) as new:
             assert presented(new) - presented(old) == {"renewed-with-a-longer-name.example.com"}
         echo.free.set()

@@ -9,8 +9,8 @@ from math import inf
 import grpc
 import pytest
 
+from ostraka._transport import DETAIL_KEY
 from ostraka.errors import Status
-from ostraka.transport import DETAIL_KEY
 from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka_server.api.grpc import metered_stream
 from ostraka_server.api.grpc.interceptor import RpcStats

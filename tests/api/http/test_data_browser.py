@@ -10,13 +10,14 @@ from urllib.parse import unquote_to_bytes, urlencode
 
 import pytest
 
-from ostraka.recipes.queue.keys import CLAIM, Entry, Keys, owner_of
+from ostraka._protocol.queue_keys import CLAIM, Entry, Keys, owner_of
 from ostraka.v1.access_pb2 import ACCESS_AUDIT, ACCESS_OFF, ACCESS_ON, MONITOR, WRITE
+from ostraka.v1.cluster_pb2 import Member
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.top_pb2 import TopRequest
 from ostraka_server.activity.ranking import rank
-from ostraka_server.api.http.browser import folders, queues, versions
-from ostraka_server.api.http.browser.pages import data_browser
+from ostraka_server.api.http.browser import folders, locks, queues, versions
+from ostraka_server.api.http.browser.pages import data_browser, locks_page
 from ostraka_server.api.http.browser.text import command_line, name_of
 from ostraka_server.api.http.page_server import PageServer
 from ostraka_server.calls.conditions import Condition
@@ -28,6 +29,7 @@ from tests.rigs.clocks import ManualClock, virtual_time
 from tests.rigs.node.base import CONFIG
 
 ENABLED = replace(CONFIG, data_browser=True, data_browser_hosts=parse_hosts("Ops.example"))
+ORDINARY = "a\u3000b\u200cc \U0001f468\u200d\U0001f469\u200d\U0001f467"
 EVERY_PARAMETER = {"prefix": "b/", "key": "b/secret", "queue": "b/mail", "until": 2, "revision": 2}
 
 
@@ -37,10 +39,11 @@ class Site(GuardedNode):
     def __init__(self, clock, user=None):
         super().__init__(clock)
         self.user = user
+        self.members = []
         self.set_mode(ACCESS_ON if user else ACCESS_OFF)
-        pages = data_browser(ENABLED, self.gateway, self.guard, clock)
+        pages = data_browser(ENABLED, self.gateway, self.guard, clock, lambda: self.members)
         self.views = [path[len("/data/") : -len(".json")] for path in pages if path.endswith(".json")]
-        self._server = PageServer(pages, clock)
+        self._server = PageServer(pages | locks_page(CONFIG, self.gateway, self.guard, clock, list), clock)
 
     def apply(self, **command):
         (reply,) = self.submit(Command(**command))
@@ -55,12 +58,12 @@ class Site(GuardedNode):
         for start in range(0, len(puts), 100):
             self.apply(txn={"then": puts[start : start + 100]})
 
-    async def request(self, view, headers=None, method="GET", **query):
+    async def request(self, view, headers=None, method="GET", site="data", **query):
         defaults = {"Host": "127.0.0.1:9401", "Ostraka-Browser": "1"}
         defaults["Ostraka-Token"] = self.user and token_of(self.user)
         lines = "".join(f"{name}: {value}\r\n" for name, value in (defaults | (headers or {})).items() if value)
         client = Client(self._server)
-        client.send(f"{method} /data/{view}.json?{urlencode(query)} HTTP/1.1\r\n{lines}\r\n".encode())
+        client.send(f"{method} /{site}/{view}.json?{urlencode(query)} HTTP/1.1\r\n{lines}\r\n".encode())
         return await client.response()
 
     async def get(self, view, **query):
@@ -93,7 +96,7 @@ class Site(GuardedNode):
 
 def test_it_is_off_by_default():
     node = GuardedNode(ManualClock())
-    assert data_browser(CONFIG, node.gateway, node.guard, node.clock) == {}
+    assert data_browser(CONFIG, node.gateway, node.guard, node.clock, list) == {}
 
 
 @pytest.mark.deep
@@ -177,6 +180,8 @@ async def test_the_cost_of_a_page_does_not_grow_with_the_number_of_keys(clock):
             if call.parsed.HasField("gets"):  # These are the sizes of the listed keys.
                 assert len(call.request.keys) == 50
                 return
+            if call.parsed.HasField("snapshot") or call.parsed.HasField("cut"):  # These read no rows.
+                return
             assert call.request.keys_only
             assert call.request.without_count
             rows.append(len(reply.range.kvs))
@@ -189,7 +194,7 @@ async def test_the_cost_of_a_page_does_not_grow_with_the_number_of_keys(clock):
         assert len((await site.get("folder", prefix="1/"))["entries"]) == 50
         return rows
 
-    assert await cost(60) == await cost(600) == [51, 2, 2, 0, 51]
+    assert await cost(60) == await cost(600) == [51, 51, 51, 0, 51]
 
 
 @pytest.mark.deep
@@ -197,7 +202,7 @@ async def test_the_cost_of_a_page_does_not_grow_with_the_number_of_keys(clock):
 @virtual_time
 async def test_the_history_has_every_retained_write_across_deletes_and_a_split(clock, seed, monkeypatch):
     monkeypatch.setattr(versions, "PAGE_VERSIONS", 4)
-    monkeypatch.setattr("ostraka._browse.versions.SEARCH_REVISIONS", 1)
+    monkeypatch.setattr("ostraka._protocol.browse.versions.SEARCH_REVISIONS", 1)
     random = Random(seed)
     site = Site(clock)
     writes = []
@@ -267,11 +272,12 @@ async def test_the_longest_binary_keys_and_the_largest_value_work(clock, monkeyp
 
 @virtual_time
 async def test_a_queue_has_counts_holders_and_errors_in_pages(clock, monkeypatch):
-    for name, size in {"PAGE_JOBS": 2, "PAGE_KEYS": 3, "PAGE_QUEUES": 1}.items():
+    for name, size in {"PAGE_JOBS": 2, "READ_KEYS": 3, "PAGE_QUEUES": 1}.items():
         monkeypatch.setattr(queues, name, size)
     site = Site(clock)
     keys = Keys("a/mail")
-    site.fill([*map(keys.job, range(4, 15)), keys.delayed(Entry(15, 1)), Keys("z").counter, b"_recipes/queue/stray"])
+    site.fill([*map(keys.job, range(4, 15)), Keys("z").counter, b"_recipes/queue/stray"])
+    site.fill([keys.delayed(Entry(job_id, time_ms)) for job_id, time_ms in ((15, 2), (16, 2), (17, 1))])
     for number in (1, 2, 3):
         site.write(keys.failed + Entry(number, deliveries=5).encode())
         site.write(keys.error(number), b"error %d\xff" % number)
@@ -279,13 +285,25 @@ async def test_a_queue_has_counts_holders_and_errors_in_pages(clock, monkeypatch
     site.split(keys.error(2), keys.job(5) + CLAIM)
 
     first = await site.get("queue", queue="a/mail")
-    second = await site.get("queue", queue="a/mail", running=first["next_running"], failed=first["next_failed"])
 
-    assert first["counts"] == {"ready": 8, "running": 3, "delayed": 1, "failed": 3, "is_exact": False}
-    assert [job["worker"] for job in first["running"] + second["running"]] == ["host:1", "host:2", "host:3"]
-    assert [job["error"] for job in first["failed"] + second["failed"]] == [rf"error {n}\xff" for n in (1, 2, 3)]
-    assert second["failed"][0]["retry"] == "ostraka --endpoints h:2 queue retry a/mail 3"
-    assert second["next_running"] is second["next_failed"] is None
+    async def jobs(state):
+        page = first[state]
+        found = page["jobs"]
+        while page["next"] is not None:
+            page = (await site.get("queue", queue="a/mail", **{state: page["next"]}))[state]
+            found = found + page["jobs"]
+        return found
+
+    assert first["counts"] == {"ready": 8, "running": 3, "delayed": 3, "failed": 3}
+    assert [job["worker"] for job in await jobs("running")] == ["host:1", "host:2", "host:3"]
+    assert [job["id"] for job in await jobs("ready")] == list(range(7, 15))
+    assert [job["id"] for job in await jobs("delayed")] == [17, 15, 16]
+    failed = await jobs("failed")
+    assert [job["error"] for job in failed] == [rf"error {n}\xff" for n in (1, 2, 3)]
+    assert failed[2]["retry"] == "ostraka --endpoints h:2 queue retry a/mail 3"
+    for job_id, state in {1: "failed", 4: "running", 7: "ready", 16: "delayed", 99: None}.items():
+        job = (await site.get("job", queue="a/mail", job=job_id, due=2))["job"]
+        assert (job and job["state"]) == state
     assert await site.names(view="queues", field="queues") == [b"a/mail", b"z"]
 
 
@@ -324,6 +342,50 @@ async def test_every_view_needs_a_user_and_a_current_policy(clock):
 
     site.set_rejection(Condition.LOADING.reply("the policy is too stale"))
     assert await statuses() == {503}
+
+    site.members = [Member(reachable=True), Member(), Member()]
+    assert "is cut off from a majority" in (await site.request("folder")).json["error"]
+
+
+def acquire(site, name, owner):
+    site.apply(acquire={"name": name, "owner": owner, "ttl_ms": 60_000, "by": {"label": f"client {owner}"}})
+
+
+@virtual_time
+async def test_the_pages_of_locks_list_each_lock_and_recipe_once(clock, monkeypatch):
+    monkeypatch.setattr(locks, "PAGE_LOCKS", 2)
+    monkeypatch.setattr(locks, "READ_ITEMS", 3)
+    site = Site(clock)
+    places = [b"_recipes/semaphore/pool%%2F1/line/%d" % number for number in (5, 4, 3, 2, 1)]
+    for owner, name in enumerate([*places, b"A", b"a1", b"b", b"c1", b"z1"], 1):
+        acquire(site, name, owner)
+    for place in places:
+        site.write(place, b"limit=2")
+    site.split(b"c")
+
+    async def names(search):
+        found = []
+        page = {"next": ""}
+        while page["next"] is not None:
+            page = await site.get("list", site="locks", search=search, **{"from": unquote_to_bytes(page["next"])})
+            found += [lock["text"] for lock in page["locks"]]
+        return found
+
+    assert await names("") == ["A", "pool/1", "a1", "b", "c1", "z1"]
+    assert await names("1") == ["pool/1", "a1", "c1", "z1"]
+    pool = await site.get("lock", site="locks", lock=places[0])
+    assert [each["name"][-1] for each in pool["holders"] + pool["waiters"]] == list("12345")
+    assert (pool["holding"], pool["waiting"]) == (2, 3)
+
+
+@pytest.mark.parametrize("view", ["list", "lock"])
+@virtual_time
+async def test_the_locks_need_the_permission_monitor(clock, view):
+    site = Site(clock, "a")
+    assert (await site.request(view, {"Ostraka-Token": None}, site="locks", lock="x")).json["needs_token"]
+    assert (await site.request(view, site="locks", lock="x")).json["needs_permission"]
+    site.set_user("a", may=(MONITOR,))
+    assert (await site.request(view, site="locks", lock="x")).status == 200
 
 
 @virtual_time
@@ -391,6 +453,7 @@ def test_the_setting_accepts_only_host_names(text):
 def test_different_names_are_shown_differently():
     names = (b"\xff", rb"\xff", "é\u202e\n".encode())
     assert [name_of(name)["text"] for name in names] == [r"\xff", r"\\xff", r"é\xe2\x80\xae\x0a"]
+    assert name_of(ORDINARY.encode())["text"] == ORDINARY
     assert name_of(b" a b / c ")["text"] == r"\x20a b\x20/\x20c\x20"
 
 

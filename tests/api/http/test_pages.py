@@ -1,13 +1,12 @@
-"""The responses of /metrics, /healthz and /readyz."""
+"""The responses of /healthz and /readyz."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 from http import HTTPStatus
-from unittest.mock import AsyncMock
 
-from ostraka_server.api.http.pages import pages
+from ostraka_server.api.http.pages import probes
 from ostraka_server.api.http.server import Page
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.gateway.gateway import Gateway
@@ -22,7 +21,7 @@ def page(gateway: Gateway, path: str) -> Page:
         assert gateway.backend is not None
         return [str(reason) for reason in replica_problems(gateway.backend.shards.local, "n1")]
 
-    return pages(AsyncMock(return_value=b"up 1\n"), lambda: node_problems(gateway, problems))[path]()
+    return probes(lambda: node_problems(gateway, problems))[path]()
 
 
 def missing(gateway: Gateway) -> list[str]:
@@ -68,12 +67,6 @@ def test_responding_node_is_alive_even_if_it_is_not_ready() -> None:
 
 
 @virtual_time
-async def test_metrics_declare_their_format(clock) -> None:
-    response = await page(Cluster().gateway("n1"), "/metrics")
-    assert response == Page(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", b"up 1\n")
-
-
-@virtual_time
 async def test_a_node_is_not_ready_while_it_lacks_a_shard_that_was_published(clock: VirtualClock) -> None:
     node = SteppedNode(clock)
     node.split(b"m")
@@ -87,6 +80,6 @@ def test_a_node_with_a_broken_link_is_not_ready_and_says_why() -> None:
     cluster = Cluster()
     gateway = cluster.open_gateway("n2")
     cluster.elect("n1")
-    response = pages(bytes, lambda: node_problems(gateway, lambda: ["n3 has no connection to this node"]))["/readyz"]()
+    response = probes(lambda: node_problems(gateway, lambda: ["n3 has no connection to this node"]))["/readyz"]()
     assert response.status is HTTPStatus.SERVICE_UNAVAILABLE
     assert json.loads(response.body) == {"ready": False, "missing": ["n3 has no connection to this node"]}

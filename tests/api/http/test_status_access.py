@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from ostraka._shared import tokens
-from ostraka.clock import BootClock, SystemWallClock
+from ostraka._protocol import tokens
+from ostraka._util.clock import BootClock, SystemWallClock
 from ostraka.v1.access_pb2 import ACCESS_AUDIT, ACCESS_OFF, ACCESS_ON, MONITOR, AccessGrant, Role, Token, User
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.guard import Guard
@@ -41,7 +41,7 @@ def get(
         return {"locks": "secret"}
 
     clock = BootClock()
-    source: Any = SimpleNamespace(policy=policy, rejection=rejection, listeners=[])
+    source: Any = SimpleNamespace(policy=policy, rejection=rejection, listeners=[], cluster=1)
     guard = Guard(source, AuditLog(clock), clock, SystemWallClock(), audiences=AUDIENCES)
     pages = status_page(document, guard, lambda: formed)
     response = respond(PageServer(pages, clock), "\r\n".join((f"GET {path} HTTP/1.1", *headers)).encode(), **extra)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import grpc
 
-from ostraka.transport import DETAIL_KEY
+from ostraka._transport import DETAIL_KEY
 from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka_server.api.v1.command_services import KvService
 from tests.rigs.clocks import VirtualClock

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import grpc
 
-from ostraka.transport import frames_pb2 as frames
+from ostraka._transport import frames_pb2 as frames
 from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
 from ostraka_server.api.grpc.metered_stream import serve_metered

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 import grpc
 import pytest
 
+from ostraka._transport import DETAIL_KEY, SPLIT, TRANSFER_LEADER
 from ostraka.errors import Status
-from ostraka.transport import DETAIL_KEY, SPLIT, TRANSFER_LEADER
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.cluster_pb2_grpc import ClusterStub
 from ostraka.v1.common_pb2 import ErrorDetail, Reason
@@ -257,21 +257,14 @@ def test_leaders_error_reaches_the_caller_unchanged() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize(
-    ("code", "reason"),
-    [
-        (Status.UNAVAILABLE, Reason.NO_LEADER),
-        (Status.CANCELLED, Reason.NO_LEADER),
-        (Status.FAILED_PRECONDITION, Reason.DEADLINE),
-    ],
-)
-def test_a_forwarded_request_that_fails_without_a_reason_gets_one(code: Status, reason: Reason.ValueType) -> None:
+@pytest.mark.parametrize("code", [Status.UNAVAILABLE, Status.CANCELLED])
+def test_a_forwarded_request_that_fails_without_a_reason_gets_one(code: Status) -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
         node.wire.response = Error(code=code, message="failed")
         async with node.client() as stub:
             _, _, detail = await error_of(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
-        assert (detail.reason, detail.surely_not_done) == (reason, False)
+        assert (detail.reason, detail.surely_not_done) == (Reason.NO_LEADER, False)
 
     asyncio.run(main())
 

@@ -10,8 +10,8 @@ from typing import cast
 import grpc
 import pytest
 
-from ostraka.clock import BootClock
-from ostraka.transport import frames_pb2 as frames
+from ostraka._transport import frames_pb2 as frames
+from ostraka._util.clock import BootClock
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
 from ostraka_server.api.grpc import metered_stream
@@ -255,6 +255,7 @@ async def test_a_stream_that_is_not_read_delays_its_calls_except_renewals(clock:
     await stream.send(put(b"expires"), first_id=4, timeout_ms=500)
     assert rig.gateway.in_flight == 0 and stream.unsent.delayed[Delay.STREAM] == 3
     await stream.send(RENEW, first_id=5, timeout_ms=9000)
+    rig.data.accept()
     assert {operation for operation, _ in +rig.gateway.tally.operations} == {"get", "put", "renew"}
 
     await stream.cancel(3)

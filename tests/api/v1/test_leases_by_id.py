@@ -6,8 +6,8 @@ from contextlib import suppress
 import grpc
 import pytest
 
-from ostraka._leases.protocol import SEARCHED_MAX
-from ostraka.clock import next_turn
+from ostraka._protocol.leases import SEARCHED_MAX
+from ostraka._util.clock import next_turn
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Actor, Command
 from ostraka.v1.kv_pb2 import TxnRequest

@@ -6,7 +6,7 @@ import pytest
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST
 from tests.api.v1.exchange_streams import Stream, exchange_service, leading
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.node.stepped import LIMITS, ScriptedNode
@@ -67,7 +67,7 @@ RENEWAL = Command(renew={"key": b"k", "leases": [7]})
 
 def with_leases(clock: VirtualClock) -> ScriptedNode:
     rig = leading(clock)
-    assert rig.data.group.proposer.raise_level(Level.LEASES)
+    assert rig.data.group.proposer.raise_level(HIGHEST)
     rig.data.accept()
     return rig
 

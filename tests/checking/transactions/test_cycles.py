@@ -4,10 +4,11 @@ import random
 
 import pytest
 
-from ostraka.checking.transactions import Order, Phenomenon, cycles
-from ostraka.checking.transactions.components import cyclic_components
-from ostraka.checking.transactions.cycles import find_cycles
-from ostraka.checking.transactions.graph import ONWARD, REALTIME, RW, WR, WW, Graph
+from ostraka.checking.transactions import Order, Phenomenon
+from ostraka.checking.transactions import _cycles as cycles
+from ostraka.checking.transactions._components import cyclic_components
+from ostraka.checking.transactions._cycles import find_cycles
+from ostraka.checking.transactions._graph import ONWARD, REALTIME, RW, WR, WW, Graph
 
 EVERY = 63
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from ostraka._cli.session import Session
 from ostraka.aio import Client
-from ostraka.cli.session import Session
 from ostraka.v1.cluster_pb2 import Member, MemberReplica, ReplicaStatus, Shard, ShardsResponse, StatusResponse
 from ostraka.v1.common_pb2 import ResponseHeader
 from tests.cli.fakes import FakeClient, Runner

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka.cli.process import child
+from ostraka._cli.process import child
 
 
 class ExitsWith7(child.Child):
@@ -13,6 +13,9 @@ class ExitsWith7(child.Child):
         self.code = 7
         for event in (self.started, self.exited, self.ended):
             event.set()
+
+    def set_deadline(self, deadline: float) -> None:
+        pass
 
     def close(self) -> None:
         pass

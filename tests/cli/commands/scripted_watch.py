@@ -8,11 +8,11 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-from ostraka.cli.app import run
-from ostraka.cli.session import Session
-from ostraka.clock import BootClock
-from ostraka.position import Position
-from ostraka.values import Event, KeyValue
+from ostraka._cli.app import run
+from ostraka._cli.session import Session
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import Event, KeyValue
+from ostraka._util.clock import BootClock
 
 
 def position(revision: int) -> Position:

@@ -11,9 +11,9 @@ import pytest
 
 import ostraka as sdk
 from ostraka import aio
-from ostraka._shared import tokens
-from ostraka.cli.app import run
-from ostraka.cli.session import Session
+from ostraka._cli.app import run
+from ostraka._cli.session import Session
+from ostraka._protocol import tokens
 from ostraka.testing import Cluster
 from ostraka.v1.access_pb2 import ChangePolicyResponse, GetPolicyResponse
 from tests.cli.fakes import Outcome
@@ -231,7 +231,7 @@ def test_a_revoke_reports_what_remains_and_rejects_a_mistaken_prefix(command):
     for keys in ("--prefix 'shop/*'", "'shop/*'", "shop/"):
         assert "--prefix 'shop/'" in command(f"role revoke shop write {keys}", 2)[1]
     assert "  read,write on prefix 'shop/'\n" in command("role show shop")[0]
-    out, err = command("role revoke shop write --prefix shpo/")
+    out, err = command("role revoke shop write --prefix shpo/", 1)
     assert "still has write on prefix 'shop/'" in out and "warning: role 'shop' had no write" in err
     out, err = command("role revoke shop write,lock --prefix shop/a")
     assert "still has write on keys from 'shop/' before 'shop/a'" in out and "had no lock" in err
@@ -248,8 +248,8 @@ def test_mistaken_changes_of_a_user_do_not_look_like_success(command):
     for options in ("--role pay", "--role shop", "--role shop --rate 5 --certificate c", ""):
         assert "ostraka user edit" in command(f"user add shop {options}", 4)[1]
     assert 'no role "shpo"' in command("user edit shop --add-role pay --remove-role shpo", 4)[1]
-    assert "did not have the role 'pay'" in command("user edit shop --remove-role pay")[1]
-    assert "did not have the certificate name 'c'" in command("user edit shop --remove-certificate c --rate 1")[1]
+    assert "did not have the role 'pay'" in command("user edit shop --remove-role pay", 1)[1]
+    assert "did not have the certificate name 'c'" in command("user edit shop --remove-certificate c --rate 1", 1)[1]
     assert command("user edit shop --remove-role shop")[1] == ""
 
 

@@ -15,11 +15,12 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.backup import job, writer
+from ostraka._cli.app import run
+from ostraka._cli.exits import Exit
+from ostraka.backup import _writer as writer
+from ostraka.backup import job
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import verify
-from ostraka.cli.app import run
-from ostraka.cli.exits import Exit
 from ostraka.testing import Cluster
 from tests.backup.files import sql
 from tests.cli.fakes import Outcome
@@ -31,8 +32,8 @@ KEYS = 1100
 
 SIGNALLED = """
 import signal, sys
-from ostraka.backup import pages, writer
-from ostraka.cli.app import run
+from ostraka.backup import _pages as pages, _writer as writer
+from ostraka._cli.app import run
 
 pages.PAGE_KEYS = 500
 number, kind, method = int(sys.argv[1]), getattr(writer, sys.argv[2]), sys.argv[3]
@@ -50,7 +51,7 @@ sys.exit(run(sys.argv[4:]))
 
 LIMITED = """
 import resource, sys
-from ostraka.cli.app import run
+from ostraka._cli.app import run
 
 resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[1]),) * 2)
 sys.exit(run(sys.argv[2:]))

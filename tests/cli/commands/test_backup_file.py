@@ -10,13 +10,13 @@ import sys
 
 import pytest
 
-from ostraka._shared import extras
+from ostraka._cli import token_floor
+from ostraka._cli.commands import load
+from ostraka._cli.exits import Exit
+from ostraka._util import extras
 from ostraka.backup import query
 from ostraka.backup.model import Lease
 from ostraka.backup.reader import BackupReader
-from ostraka.cli.commands import load
-from ostraka.cli.exits import Exit
-from ostraka.cli.formats import token_floor
 from tests.backup.files import HIGHEST_ID, append, contents, create, put, row, shop, sql
 
 
@@ -151,6 +151,21 @@ def test_query_rejects_other_statements_and_changes_nothing(ostraka, path, state
     assert contents(path.parent) == before
 
 
+@pytest.mark.parametrize(
+    ("text", "cell"),
+    [
+        *((text, f"'{text}") for text in ("=1+1", "+A1", "-2+3", "@SUM(A1)", "\t=1", "\uff1d1")),
+        *((text, text) for text in ("-5", "+1.5e3", "a=b", "")),
+    ],
+)
+def test_csv_marks_formulas_as_text_unless_it_is_raw(ostraka, path, text, cell):
+    def first_cell(*options):
+        result = ostraka("backup", "query", "shop.db", "select :text, -1", "-p", "text", text, "--csv", *options)
+        return result.out.decode().splitlines()[1].removesuffix(",-1")
+
+    assert (first_cell(), first_cell("--raw")) == (cell, text)
+
+
 def test_a_query_has_released_the_file_when_its_last_page_is_printed(path):
     with BackupReader(path) as backup:
         pages = query.query(backup, "select * from kv")
@@ -173,7 +188,7 @@ def test_load_copies_one_prefix_of_the_selected_cut(shell, path, monkeypatch):
     assert shell("load shop.db --prefix orders/").code == Exit.OK
     assert stored(shell) == {"orders/1": "paid", "orders/3": "kept"}
     pipe_in(monkeypatch, path.read_bytes())
-    result = shell("load --prefix orders/ --at 2026-03-01T12:30:30Z")
+    result = shell("load --overwrite --prefix orders/ --at 2026-03-01T12:30:30Z")
     assert (result.code, result.err) == (Exit.OK, b"Using cut 1 of 3, taken at 2026-03-01T12:30:00.250Z.\n")
     assert stored(shell) == {"orders/1": "new", "orders/2": "007", "orders/3": "kept"}
 
@@ -266,7 +281,7 @@ def test_load_reports_the_cut_in_json(shell, path):
         (b"key,value\na,1\n", "--prefix b", Exit.OK, b"no records with the prefix 'b'"),
         (b"", "--cut 1", Exit.USAGE, b"the input is empty"),
         (b"", "--at 1h", Exit.USAGE, b"the input is empty"),
-        (gzip.compress(b"{}", mtime=0), "", Exit.USAGE, b"ostraka load; nothing was loaded"),
+        (gzip.compress(b"{}", mtime=0), "", Exit.USAGE, b"if it is compressed; nothing was loaded"),
         (gzip.compress(b"{}", mtime=0), "--cut 1", Exit.USAGE, b"is compressed"),
     ],
 )

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from ostraka._cli.app import run
+from ostraka._cli.exits import Exit
+from ostraka._cli.session import Session
 from ostraka.aio import Client
-from ostraka.cli.app import run
-from ostraka.cli.exits import Exit
-from ostraka.cli.session import Session
 from tests.rigs.transport.cluster import FakeCluster
 
 

@@ -4,7 +4,7 @@ import json
 import os
 import re
 
-from ostraka.cli.commands import browsing
+from ostraka._cli.commands import browsing
 
 
 def documents(outcome):

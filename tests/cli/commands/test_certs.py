@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from ostraka.tls import Tls
+from ostraka._transport.tls import Tls, client_contexts
 from tests.cli.fakes import Runner
 
 
@@ -40,7 +40,7 @@ def test_each_certificate_is_signed_by_the_ca_for_its_kind(ostraka: Runner, tmp_
     assert names(certs / "shop.crt") == ["shop"]
     for name, ca in (("n1", "ca"), ("n2", "ca"), ("shop", "client-ca")):
         certificate(certs / f"{name}.crt").verify_directly_issued_by(certificate(certs / f"{ca}.crt"))
-        assert Tls(certs / f"{ca}.crt", certs / f"{name}.crt", certs / f"{name}.key").read()
+        assert client_contexts(Tls(certs / f"{ca}.crt", certs / f"{name}.crt", certs / f"{name}.key"))
     keys = [stat.S_IMODE(file.stat().st_mode) for file in certs.glob("*.key")]
     assert keys == [0o600] * 5
 

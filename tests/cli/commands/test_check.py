@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from ostraka._client.check import ShardCheck
-from ostraka._health.survey import Survey
-from ostraka.cli.commands.operations import check
+from ostraka._cli.commands.operations import check
+from ostraka._protocol.health.survey import Survey
+from ostraka.backup._replica_checks import ShardCheck
 from ostraka.v1.check_pb2 import ComparedReplica as Replica
 from ostraka.v1.check_pb2 import CompareRangeResponse
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 
-import pytest
-
-from ostraka.cli.output.messages import as_json
+from ostraka._cli.output.messages import as_json
 from ostraka.errors import ConnectionLost, NotUpgraded
 from ostraka.v1.cluster_pb2 import (
     MemberReplica,
@@ -56,7 +54,7 @@ def test_status_as_json(cluster: Runner) -> None:
 def test_a_node_that_is_not_part_of_a_cluster_yet_is_shown(cluster: Runner, client: FakeClient) -> None:
     client.statuses["h:7401"] = StatusResponse(version="0.1.0")
     row = cluster("status", "--replicas").out.decode().splitlines()[-3]
-    assert row.split() == ["n1", "h:7401", "not", "ready", "0.1"]
+    assert row.split() == ["n1", "h:7401", "not", "ready", "0.1.0"]
 
 
 def test_status_without_any_node_is_unavailable(ostraka: Runner, client: FakeClient) -> None:
@@ -128,7 +126,7 @@ def test_transfer_leader(ostraka: Runner, client: FakeClient) -> None:
 
 
 def test_json_includes_every_field_of_a_message() -> None:
-    assert as_json(MembersResponse()) == {"members": [], "unix_ms": 0}
+    assert as_json(MembersResponse()) == {"members": [], "unix_ms": 0, "restored_from": "0000000000000000"}
     assert as_json(LeaseInfo(keys=[b"a", b"b"]))["keys"] == ["a", "b"]
     assert as_json(LeaseInfo(keys=[b"a", b"\xff"]))["keys_base64"] == ["YQ==", "/w=="]
     assert as_json(Shard(start=b"\xff")) == {
@@ -146,18 +144,18 @@ def test_json_includes_every_field_of_a_message() -> None:
 def test_upgrade_shows_the_level_of_each_node_and_what_each_group_waits_for(
     cluster: Runner, client: FakeClient
 ) -> None:
-    """The leader n1 runs a release that does not report feature levels."""
+    client.statuses["h:7401"].feature_level = 4
     status = client.statuses["h:7402"]
     status.feature_level = 5
     status.replicas[0].feature_level = 4
     status.replicas[0].upgrade_waits_for.extend(["n1 is old", "n3 is down"])
     lines = [line.split() for line in cluster("upgrade").out.decode().splitlines()]
     assert lines[1:4] == [
-        ["n1", "h:7401", "up", "0.1", "4"],
+        ["n1", "h:7401", "up", "0.1.0", "4"],
         ["n2", "h:7402", "up", "0.1.0", "5"],
         ["n3", "h:7403", "down"],
     ]
-    assert lines[-1] == ["1", "4", "n1", "is", "old;", "n3", "is", "down"]
+    assert ["1", "4", "n1", "is", "old;", "n3", "is", "down"] in lines
     document = json.loads(cluster("upgrade", "--json").out)
     assert [node["feature_level"] for node in document["nodes"]] == [4, 5, None]
     assert document["groups"] == [{"group": 1, "feature_level": 4, "waits_for": ["n1 is old", "n3 is down"]}]
@@ -167,32 +165,19 @@ def test_upgrade_shows_the_level_of_each_node_and_what_each_group_waits_for(
 def test_upgrade_shows_the_progress_of_conversions(cluster: Runner, client: FakeClient) -> None:
     replica = client.statuses["h:7402"].replicas[0]
     replica.keys, replica.unconverted_keys, replica.conversion_waits_for = 900, 300, "free disk space"
-    assert cluster("upgrade").out.decode().splitlines()[-1].split() == [
-        "n2",
-        "1",
-        "900",
-        "300",
-        "free",
-        "disk",
-        "space",
-    ]
+    lines = [line.split() for line in cluster("upgrade").out.decode().splitlines()]
+    assert ["n2", "1", "900", "300", "free", "disk", "space"] in lines
     assert json.loads(cluster("upgrade", "--json").out)["conversions"] == [
         {"node": "n2", "group": 1, "keys": 900, "unconverted_keys": 300, "waits_for": "free disk space"}
     ]
 
 
-@pytest.mark.parametrize(
-    ("version", "level", "release"),
-    [("0.1.0", 0, "0.1"), ("0.1.0", 9, "0.2"), ("0.1.0", 10, "0.3"), ("0.4.1", 11, "0.4.1")],
-)
-@pytest.mark.parametrize("command", ["status", "status --replicas", "upgrade"])
-def test_earlier_releases_are_named_by_their_feature_level(cluster, client, command, version, level, release):
-    status = client.statuses["h:7402"]
-    status.version, status.feature_level = version, level
-    rows = [line.split() for line in cluster(*command.split()).out.decode().splitlines()]
-    assert release in next(row for row in rows if row[:1] == ["n2"])
-    node = json.loads(cluster(*command.split(), "--json").out)["nodes"][1]
-    assert (node["version"], node["release"]) == (version, release)
+def test_upgrade_names_the_old_nodes_that_would_not_start_without_tls(cluster: Runner, client: FakeClient) -> None:
+    client.statuses["h:7401"].feature_level = 17
+    client.statuses["h:7402"].feature_level = 16
+    (warning,) = json.loads(cluster("upgrade", "--json").out)["warnings"]
+    assert warning.startswith("n2 has no TLS") and "require_tls = false" in warning
+    assert warning in " ".join(cluster("upgrade").out.decode().split())
 
 
 def test_upgrade_finish(ostraka: Runner, client: FakeClient) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from ostraka import Compacted
-from ostraka.cli.app import run
-from ostraka.cli.exits import Exit
+from ostraka._cli.app import run
+from ostraka._cli.exits import Exit
 from ostraka.testing import Cluster
 from tests.cli.in_memory import InMemory
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 import pytest
 
-from ostraka.cli.manual import Manual, NotInManual
-from ostraka.cli.output import markdown
+from ostraka._cli.manual import Manual, NotInManual
+from ostraka._cli.output import markdown
 from tests.cli.fakes import Runner
 from tests.repo.api_reference import described_objects
 from tests.repo.sources import ROOT
@@ -120,8 +120,8 @@ def test_the_api_reference_describes_every_object() -> None:
         ("api-asyncio#ostraka.aio.Scan", "```py\nscan = client.range("),
         ("api-asyncio#ostraka.aio.Scan.page", "async def page() -> list[KeyValue]"),
         ("api-asyncio#ostraka.aio.Scan.revision", "The revision that the scan reads"),
-        ("api-errors", "### ostraka.errors.Compacted\n"),
-        ("api-errors#ostraka.errors.Compacted", "class Compacted(Permanent)"),
+        ("errors", "### ostraka.errors.Compacted\n"),
+        ("errors#ostraka.errors.Compacted", "class Compacted(Permanent)"),
         ("api-client#ostrakakeyvalueversion", "version: int"),
         ("api-queues#ostraka.QueueStats", "### ostraka.QueueStats\n"),
     ],
@@ -131,18 +131,16 @@ def test_the_api_reference_shows_signatures_and_docstrings(ostraka: Runner, refe
 
 
 @pytest.mark.parametrize(
-    ("former", "heading"),
+    ("reference", "heading"),
     [
-        ("glossary", "## Glossary"),
         ("docs/threat-model.md", "# Threat model"),
         ("threat-model#what-is-trusted", "## What is trusted"),
         ("security#threat-model", "## Threat model"),
-        ("operations#Readiness", "## Readiness"),
-        ("errors#what-a-servers-answer-becomes", "## Error reasons and gRPC status codes"),
+        ("diagnostics#Readiness", "## Readiness"),
     ],
 )
-def test_the_former_name_of_a_page_or_section_shows_its_text(ostraka: Runner, former: str, heading: str) -> None:
-    shown = ostraka("docs", former).out.decode()
+def test_a_reference_to_a_page_or_section_shows_its_text(ostraka: Runner, reference: str, heading: str) -> None:
+    shown = ostraka("docs", reference).out.decode()
     assert shown.splitlines()[0] == heading
     assert "<!--" not in shown
 

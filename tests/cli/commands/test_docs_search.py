@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from ostraka.cli.commands import docs
-from ostraka.cli.manual import Manual
+from ostraka._cli.commands import docs
+from ostraka._cli.manual import Manual
 
 PAGES = {
     "CHANGELOG.md": "# Changelog\n## Disk full\nFixed.",

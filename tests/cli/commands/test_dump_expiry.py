@@ -5,30 +5,21 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from ostraka._shared.background import ignore_outcome
-from ostraka._shared.recipe_keys import ROOT, is_holder_key
+from ostraka._cli.commands.dump import TTL_READS_MAX
+from ostraka._cli.exits import Exit
+from ostraka._protocol.recipe_keys import ROOT, is_holder_key
+from ostraka._util.background import ignore_outcome
 from ostraka.aio import Client
-from ostraka.cli.commands.dump import TTL_READS_MAX
-from ostraka.cli.exits import Exit
 from tests.cli.in_memory import InMemory, in_memory
 
 NAME = "jobs/line/\n/claim"
 """A name and a deduplication key that resemble the end of a holder key."""
 
-
-@pytest.fixture(autouse=True)
-def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Read the input of `load` on the event loop, because virtual time does not wait for a thread."""
-
-    async def inline(work: Callable[[], object]) -> object:
-        return work()
-
-    monkeypatch.setattr("ostraka.cli.commands.load.in_daemon_thread", inline)
+pytestmark = pytest.mark.usefixtures("without_threads")
 
 
 @pytest.fixture
@@ -69,7 +60,7 @@ def test_the_holder_keys_are_exactly_the_keys_that_the_recipes_write_with_a_leas
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("export", ["dump", "dump --keep-ttl", "range --json"])
+@pytest.mark.parametrize("export", ["dump", "dump --drop-ttl", "range --json"])
 def test_no_recipe_is_held_after_a_load(capfdbinary: pytest.CaptureFixture[bytes], file: Path, export: str) -> None:
     async def use(client: Client) -> None:
         async with await client.queue(NAME).take(timeout=1) as job:
@@ -132,29 +123,28 @@ def test_jobs_appear_only_after_the_keys_that_their_handlers_may_change(shell: I
     shell(f"dump {file}")
     shell("del --prefix _recipes/")
 
-    assert shell(f"load {file} --callers 3").out.startswith(b"34 records")
+    assert shell(f"load {file} --callers 3").out.startswith(b"35 records")
     assert shell.runner.run(values_in_order_of_writing())[-2:] == [b"job", b"job"]
 
 
-def test_a_dump_counts_the_keys_that_lose_their_expiry(shell: InMemory) -> None:
+@pytest.mark.parametrize(("dump", "load"), [("--drop-ttl", ""), ("", "--drop-ttl")])
+def test_drop_ttl_makes_keys_permanent(shell: InMemory, file: Path, dump: str, load: str) -> None:
     shell("put a 1 --ttl 60s")
-    shell("put b 2")
-
-    dumped = shell("dump")
-    assert dumped.out == b'{"key":"a","value":"1"}\n{"key":"b","value":"2"}\n'
-    assert b"1 key with a TTL or a lease will never expire" in dumped.err and b"--keep-ttl" in dumped.err
-    assert b"expire" not in shell("dump --prefix b").err
+    shell(f"dump {dump} {file}")
+    shell("del a")
+    assert shell(f"load {load} {file}").code == 0
+    assert shell.runner.run(expiries(shell.client)) == {b"a": math.inf}
 
 
 @pytest.mark.deep
-def test_keep_ttl_restores_the_time_that_each_key_had_left(shell: InMemory, file: Path) -> None:
+def test_a_load_restores_the_time_that_each_key_had_left(shell: InMemory, file: Path) -> None:
     for number in range(TTL_READS_MAX + 1):
         shell.runner.run(shell.client.put(f"k{number}", "v", ttl=60 + 10 * number))
     shell("put kept v")
     shell.advance(20)
     before = shell.runner.run(expiries(shell.client))
 
-    assert b"expire" not in shell(f"dump --keep-ttl {file}").err
+    assert b"expire" not in shell(f"dump {file}").err
     shell("del --prefix k")
     assert shell(f"load {file}").code == 0
     assert shell.runner.run(expiries(shell.client)) == pytest.approx(before, abs=2)
@@ -173,15 +163,28 @@ def test_a_key_that_ends_during_the_dump_does_not_become_permanent(
     shell("put kept v --ttl 5s")
     with monkeypatch.context() as patch:
         patch.setattr(Client, "ttl", late_ttl)
-        assert b"1 key expired or disappeared during the dump" in shell(f"dump --keep-ttl {file}").err
+        assert b"1 key expired or disappeared during the dump" in shell(f"dump {file}").err
 
     assert shell(f"load {file}").out.startswith(b"2 records")
     assert shell.runner.run(expiries(shell.client)) == {b"gone": pytest.approx(0.1, abs=0.1), b"kept": math.inf}
 
 
-def test_the_expiry_of_past_keys_cannot_be_kept(shell: InMemory) -> None:
-    outcome = shell("dump --keep-ttl --at 1m")
-    assert outcome.code == Exit.USAGE and b"load a backup" in outcome.err
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"key":"a","value":"1","ttl_ms":"unknown"}\n{"key":"b","value":"1"}',
+        '{"header":{},"kvs":[{"key":"YQ==","value":"MQ==","lease":7587},{"key":"Yg==","value":"MQ=="}]}',
+    ],
+    ids=["dump", "etcd"],
+)
+def test_a_key_with_an_unknown_expiry_is_skipped_and_listed(shell: InMemory, file: Path, text: str) -> None:
+    file.write_text(text)
+    outcome = shell(f"load {file}")
+    assert outcome.code == Exit.CONDITION_FALSE and b"unknown expiry: a\n" in outcome.err
+    assert shell.runner.run(expiries(shell.client)) == {b"b": math.inf}
+
+    assert shell(f"load {file} --drop-ttl").code == 0
+    assert shell.runner.run(expiries(shell.client)) == {b"a": math.inf, b"b": math.inf}
 
 
 @pytest.mark.parametrize("ttl_ms", [-1, 1.5, "60", True, [], 10**30])

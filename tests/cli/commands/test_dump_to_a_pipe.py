@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 
-from ostraka.cli.commands.dump import _write
-from ostraka.clock import next_turn
+from ostraka._cli.commands.dump import _write
+from ostraka._util.clock import next_turn
 
 
 def test_the_event_loop_runs_while_the_pipe_is_full() -> None:

@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from ostraka._client import base
-from ostraka._migration import check, connection, importer
-from ostraka.clock import BootClock
+from ostraka._cli.etcd_import import check, connection, importer
+from ostraka._core.state import base
+from ostraka._util.clock import BootClock
 from tests.cli.fakes import Runner
 
 
@@ -28,6 +28,13 @@ def test_endpoints_and_credentials(ostraka: Runner, import_etcd: AsyncMock, tmp_
     outcome = ostraka("etcd", "import", "http://a,b:1", "--etcd-user=root", f"--etcd-password-file={file}", "--json")
     assert json.loads(outcome.out) == {"keys": 2, "leases": 1, "source_revision": 7, "revision": 1_000_007}
     assert connection.Etcd.call_args.args[1:3] == (["a:2379", "b:1"], ("root", " secret "))
+
+
+def test_a_malformed_password_file_is_named(ostraka: Runner, import_etcd: AsyncMock, tmp_path: Path) -> None:
+    (file := tmp_path / "password").write_bytes("gr\xfcn".encode("latin-1"))
+    outcome = ostraka("etcd", "import", "a", "--etcd-user=root", f"--etcd-password-file={file}")
+    assert f"cannot read the password file {file}: ".encode() in outcome.err
+    assert b"UTF-8" in outcome.err
 
 
 @pytest.mark.parametrize(

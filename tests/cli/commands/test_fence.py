@@ -2,8 +2,9 @@
 
 import pytest
 
-from ostraka.cli.app import run
-from ostraka.cli.session import Failure, Session, exit_code_of
+from ostraka._cli import fences as passing
+from ostraka._cli.app import run
+from ostraka._cli.session import Failure, Session, exit_code_of
 from ostraka.errors import OstrakaError
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
@@ -13,7 +14,7 @@ NAME = "jobs:nightly:1"
 WRITES = [
     *("put k new", "put k new --ttl 60", "put k new --keep-ttl", "put k new --if-value 7"),
     *("del k", "del k --if-value 7", "del --prefix k", "del --prefix k --paged"),
-    *("increment k", "expire k 60", "txn {folder}/txn", "load {folder}/records"),
+    *("increment k", "expire k 60", "txn {folder}/txn", "load --overwrite {folder}/records"),
 ]
 
 
@@ -27,7 +28,7 @@ class Holding(Session):
 
         @virtual_time
         async def connected(clock):
-            async with client_of(NodeTransport(clock), clock) as client, client.lock(NAME) as lock:
+            async with client_of(NodeTransport(clock), clock) as client, client.lock(NAME, fence=False) as lock:
                 await client.put("k", "7")
                 before = await client.get("k")
                 self.token = lock.token
@@ -63,6 +64,26 @@ def test_a_write_is_applied_only_while_every_lock_is_held(write, token, tmp_path
         assert run([*command, *fences], session) == 4
         assert session.is_unchanged
         assert "fenced" in capfd.readouterr().err
+
+
+@pytest.mark.scaled
+@pytest.mark.parametrize("write", WRITES)
+def test_a_command_inherits_the_fence_of_its_job(write, token, tmp_path, monkeypatch):
+    (tmp_path / "txn").write_text("\nput k new\n")
+    (tmp_path / "records").write_text('{"key":"k","value":"new"}\n{"key":"l","value":"new"}')
+    command, session = write.format(folder=tmp_path).split(), Holding()
+    for name, expected_code in ((NAME.encode(), 0), (b"a lost\xff lock", 4)):
+        monkeypatch.setenv(passing.VARIABLE, passing.passed_on(name, token)[passing.VARIABLE])
+        assert (run(command, session), session.is_unchanged) == (expected_code, bool(expected_code))
+    assert passing.inherited() == [(NAME.encode(), token), (b"a lost\xff lock", token)]
+    for option in ("--no-fence", f"--fence={NAME}:{token}"):
+        assert (run([*command, option], session), session.is_unchanged) == (0, False)
+
+
+def test_a_job_cannot_wait_for_its_own_lock(token, monkeypatch, capfd):
+    monkeypatch.setenv(passing.VARIABLE, passing.passed_on(NAME.encode(), token)[passing.VARIABLE])
+    assert run(["lock", NAME, "true"], Holding()) == 2
+    assert "not reentrant" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("write", ["put k new --if-absent", "del k --if-value other"])

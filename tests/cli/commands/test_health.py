@@ -8,8 +8,9 @@ from collections.abc import Callable
 
 import pytest
 
-from ostraka._health.verdict import Health, Verdict
-from ostraka.cli.commands.operations.status import LAST_REQUEST_S, POLL_S, check
+from ostraka._cli.commands.operations.status import LAST_REQUEST_S, POLL_S, check
+from ostraka._protocol.health.reports import without_remedy
+from ostraka._protocol.health.verdict import Health, Verdict
 from ostraka.errors import ConnectionLost, InvalidRequest, NodeNotReady, Overloaded
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, StatusResponse
 from ostraka.v1.common_pb2 import ResponseHeader
@@ -202,7 +203,7 @@ def test_a_frozen_node_does_not_extend_the_wait_by_a_long_request_timeout(client
 def test_waiting_reports_its_cause_without_a_terminal(
     ostraka: Runner, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ostraka.cli.commands.operations.status.BootClock", SkippingClock)
+    monkeypatch.setattr("ostraka._cli.commands.operations.status.BootClock", SkippingClock)
     client.failures = [ConnectionLost("the node does not use TLS")] * 3
     outcome = ostraka("health", "--wait", "60")
     assert outcome.code == 0 and outcome.out.startswith(b"healthy")
@@ -386,7 +387,6 @@ def test_a_node_that_responds_with_an_error_is_running(ostraka, client, error, s
 def test_the_reasons_of_a_node_that_is_not_ready_are_printed(client):
     status = client.statuses["n2:1"]
     status.ready = False
-    assert verdict_of(client).problems == ["n2 is not ready; its /readyz endpoint gives the reason."]
     status.unready_reasons.extend(summarize(Reason("no leader is known here", shard) for shard in (0, 1, 2)))
     assert verdict_of(client).problems == [
         "n2 is not ready. It reports: shards 1-2 and the system group: no leader is known here."
@@ -398,3 +398,8 @@ def test_a_node_that_only_the_client_cannot_reach_need_not_be_started(client):
     client.statuses["n1:1"].links.add(node="n3", up=True)
     (problem,) = verdict_of(client).problems
     assert "n1 is still in contact with it" in problem and "Start it" not in problem
+
+
+def test_the_causes_in_parentheses_do_not_cut_off_a_problem():
+    message = "node n1 has no data (db2:7501: Connection refused; db3:7501: no route): check its volume"
+    assert without_remedy(message) == "node n1 has no data"

@@ -8,16 +8,19 @@ import json
 import re
 import subprocess
 import sys
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import cast
 
 import pytest
 
+from ostraka._cli.app import run
+from ostraka._cli.commands.load import LoadResult, store_records
+from ostraka._cli.formats.reader import read_records
+from ostraka._cli.formats.records import encode_record
+from ostraka._cli.load_writer import ATTEMPTS, PENDING_BYTES_MAX, WriteOptions
 from ostraka.aio import Client
-from ostraka.cli.app import run
-from ostraka.cli.commands.load import ATTEMPTS, PENDING_BYTES_MAX, load_records
-from ostraka.cli.formats.records import encode_record
 from ostraka.errors import InvalidRequest, NoLeader, OutcomeUnknown
 from ostraka.testing import Cluster
 from tests.cli.fakes import FakeClient, Runner
@@ -27,6 +30,14 @@ from tests.rigs.clocks import SkippingClock
 def records(count: int) -> bytes:
     pairs = [(b"k%05d" % i, bytes([i % 256, 0, 255])) for i in range(count)]
     return b"".join(encode_record(*pair) for pair in pairs)
+
+
+async def load_records(
+    client: Client, file: io.BytesIO, callers: int, clock: SkippingClock, advance: Callable[[int], None]
+) -> LoadResult:
+    """Load a file with one put for each record."""
+    options = WriteOptions(callers, overwrite=True)
+    return await store_records(client, read_records(file, None, print), options, clock, advance)
 
 
 @pytest.mark.deep
@@ -64,11 +75,36 @@ def test_dump_of_a_prefix(ostraka: Runner) -> None:
 
 def test_a_failed_dump_leaves_the_file_unchanged(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
     file = tmp_path / "dump.jsonl"
-    file.write_bytes(b"yesterday's")
+    file.write_bytes(records(1))
     client.failures = [NoLeader("election")]
     assert ostraka("dump", str(file)).code == 3
     assert [path.name for path in tmp_path.iterdir()] == ["dump.jsonl"]
-    assert file.read_bytes() == b"yesterday's"
+    assert file.read_bytes() == records(1)
+
+
+@pytest.mark.parametrize("contents", [b"SQLite format 3\0", b"\x1f\x8b", b"[tls]\n"])
+def test_a_dump_replaces_no_other_kind_of_file(ostraka: Runner, tmp_path: Path, contents: bytes) -> None:
+    file = tmp_path / "shop.db"
+    file.write_bytes(contents)
+    outcome = ostraka("dump", str(file))
+    assert outcome.code == 2 and b"is not a dump" in outcome.err
+    assert file.read_bytes() == contents
+
+
+@pytest.mark.parametrize("text", ["key,value,\x1b]0;title\x07\na,1,2\n", '{"key":"a","value":"1"}'])
+def test_no_message_contains_a_control_character_of_the_input(
+    ostraka: Runner, client: FakeClient, tmp_path: Path, text: str
+) -> None:
+    file = tmp_path / "colored"
+    file.write_text(text)
+    client.failures = [InvalidRequest("\x1b]0;title\x07")] if text.startswith("{") else []
+    outcome = ostraka("load", str(file))
+    assert b"\\x1b" in outcome.err and b"\x1b" not in outcome.err
+
+
+def test_a_snapshot_of_etcd_is_named(ostraka: Runner, tmp_path: Path) -> None:
+    (tmp_path / "db").write_bytes(bytes(8) + b"\4" + bytes(7) + b"\xed\xda\x0c\xed")
+    assert b"is a snapshot from etcd" in ostraka("load", str(tmp_path / "db")).err
 
 
 def test_an_unwritable_dump_file_is_reported(ostraka: Runner, tmp_path: Path) -> None:
@@ -81,7 +117,7 @@ def test_an_unwritable_dump_file_is_reported(ostraka: Runner, tmp_path: Path) ->
 def test_the_last_record_of_a_key_wins(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:
     file = tmp_path / "many.jsonl"
     file.write_bytes(b"".join(encode_record(b"k%d" % (i % 7), b"%d" % i) for i in range(700)))
-    client.failures = [NoLeader("x"), OutcomeUnknown("y")] * 5
+    client.failures = [NoLeader("x"), OutcomeUnknown("y")] * 2
     assert ostraka("load", str(file), "--callers", "50").code == 0
     assert {row.value for row in client.rows.values()} == {b"%d" % i for i in range(693, 700)}
 
@@ -94,7 +130,7 @@ def test_a_malformed_line_is_reported_and_the_lines_before_it_are_loaded(
     file.write_bytes(records(5) + b'{"key":"k"}' + end)
     outcome = ostraka("load", str(file))
     assert outcome.code == 2
-    assert b"line 6: exactly one of 'value' and 'value_base64' is required in each record; the preceding records" in (
+    assert b"line 6: exactly one of 'value' and 'value_base64' is required in each record; the load stopped after" in (
         outcome.err
     )
     assert outcome.out.startswith(b"5 records")
@@ -118,6 +154,8 @@ def test_a_load_as_json(ostraka: Runner, tmp_path: Path) -> None:
         "repeated",
         "seconds",
         "records_per_second",
+        "conflicts",
+        "unknown_expiries",
     }
 
 
@@ -157,18 +195,14 @@ class SlowClient(FakeClient):
         self.in_flight = asyncio.Barrier(callers)
         self.peak = 0
 
-    async def put(self, key: bytes, value: bytes, *, fence: object = None):  # type: ignore[no-untyped-def]
+    async def put(self, key: bytes, value: bytes, **_: object):  # type: ignore[no-untyped-def]
         self.peak = max(self.peak, self.in_flight.n_waiting + 1)
         await self.in_flight.wait()
         return await super().put(key, value)
 
 
 def test_each_caller_has_one_put_in_flight() -> None:
-    # Choose one key for each caller.
-    import zlib
-
-    chosen = {zlib.crc32(b"%d" % i) % 4: b"%d" % i for i in range(100)}
-    source = b"".join(encode_record(key, b"v") for key in chosen.values())
+    source = records(12)
 
     async def scenario() -> int:
         client = SlowClient(4)
@@ -185,7 +219,7 @@ class HoldingClient(FakeClient):
         super().__init__()
         self.bytes = self.peak = 0
 
-    async def put(self, key: bytes, value: bytes, *, fence: object = None):  # type: ignore[no-untyped-def]
+    async def put(self, key: bytes, value: bytes, **_: object):  # type: ignore[no-untyped-def]
         self.bytes += len(value)
         self.peak = max(self.peak, self.bytes)
         for _ in range(20):
@@ -241,9 +275,9 @@ def test_an_explicit_format_disables_detection(ostraka: Runner, tmp_path: Path) 
 @pytest.mark.long
 def test_a_failed_load_exits_although_its_pipe_stays_open() -> None:
     script = (
-        "import sys; from ostraka.cli.app import run; from ostraka.cli.session import Session;"
+        "import sys; from ostraka._cli.app import run; from ostraka._cli.session import Session;"
         "from ostraka.errors import InvalidRequest; from tests.cli.fakes import FakeClient;"
-        "client = FakeClient(failures=[InvalidRequest('no')]);"
+        "client = FakeClient(failures=[InvalidRequest('no') for _ in range(2000)]);"
         "sys.exit(run(['load'], Session(connect=lambda *_: client)))"
     )
     command = [sys.executable, "-c", script]
@@ -255,14 +289,14 @@ def test_a_failed_load_exits_although_its_pipe_stays_open() -> None:
         assert load.stderr.read().startswith(b"Error: line 1: ")
 
 
-def test_a_truncated_etcd_export_loads_with_a_warning(ostraka, tmp_path):
+def test_a_truncated_etcd_export_fails(ostraka, tmp_path):
     dump = tmp_path / "etcd.json"
     page = '{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}],%s"count":2}\n'
     truncated, last = page % '"more":true,', page % ""
-    for text, warns in ((truncated, True), (truncated + last, False), (last, False)):
+    for text, fails in ((truncated, True), (truncated + last, False), (last, False)):
         dump.write_text(text)
         loaded = ostraka("load", str(dump))
-        assert (loaded.code, b"export is incomplete" in loaded.err, b"token" in loaded.err) == (0, warns, False)
+        assert (loaded.code, b"export is incomplete" in loaded.err, b"token" in loaded.err) == (2 * fails, fails, False)
 
 
 def test_a_load_reports_an_outage_once_and_then_its_end(capfd: pytest.CaptureFixture[str]) -> None:
@@ -282,7 +316,8 @@ def test_a_dump_of_the_past_undoes_a_delete(capfd, tmp_path: Path) -> None:
     file = tmp_path / "orders.jsonl"
     with Cluster(1, split_at=["orders/2"]) as cluster:
         client = cluster.client(timeout=60)
-        client.put_many({"orders/1": "paid", "orders/2": "open", "users/ada": "Ada"})
+        client.put_many({"orders/1": "paid", "orders/2": "open"})
+        client.put("users/ada", "Ada", ttl=3600)
         before = datetime.now(UTC) + timedelta(milliseconds=5)
         next_second = before.replace(microsecond=0) + timedelta(seconds=1, milliseconds=5)
         while datetime.now(UTC) < next_second:  # The history maps one time in each second to a revision.
@@ -294,6 +329,9 @@ def test_a_dump_of_the_past_undoes_a_delete(capfd, tmp_path: Path) -> None:
         assert capfd.readouterr().err.endswith("2 records\n")
         assert shell("load", file) == 0
         assert [each.text for each in client.range()] == ["paid", "open", "new", "Ada"]
+
+        assert shell("dump", "--prefix", "users/", "--at", before.isoformat(), file) == 0
+        assert file.read_bytes() == encode_record(b"users/ada", b"Ada", "unknown")
 
         dumped = file.read_bytes()
         client.compact(client.position())

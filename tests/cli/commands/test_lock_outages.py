@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from ostraka._cli.app import run
+from ostraka._cli.process import child
+from ostraka._cli.session import Failure, Session, exit_code_of
+from ostraka._protocol.recipe_names import recipe_prefix
 from ostraka.aio import Client
-from ostraka.cli.app import run
-from ostraka.cli.process import child
-from ostraka.cli.session import Failure, Session, exit_code_of
 from ostraka.errors import OstrakaError, Status
-from ostraka.recipes.keys import recipe_prefix
 from ostraka.v1.common_pb2 import OVERLOADED
 from tests.cli.commands.scripted_process import ExitsWith7
 from tests.rigs.clocks import VirtualClock, virtual_time
@@ -81,7 +81,7 @@ def test_listening_outlasts_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     def exit_on_first_output(_: bytes) -> None:
         raise SystemExit(0)
 
-    monkeypatch.setattr("ostraka.cli.session.write", exit_on_first_output)
+    monkeypatch.setattr("ostraka._cli.session.write", exit_on_first_output)
     session = Outage(60)
     with pytest.raises(SystemExit):
         run(["elect", "--listen", "door"], session)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from ostraka.cli.commands.locks import elect, lock
+from ostraka._cli.commands.locks import elect, lock
 from ostraka.v1.lease_pb2 import LeaseInfo
 from ostraka.v1.lock_pb2 import LockClient, LockInfo, LockOwner
 from tests.cli.fakes import FakeClient, Runner
@@ -123,7 +123,7 @@ def test_json_has_an_exact_form_of_every_token(ostraka: Runner) -> None:
     [
         ("lock a --wait 0 -- job", {"name": "a", "wait": 0, "command": ("job",)}),
         ("lock --ttl 3 a --wait=1 job --wait 2", {"ttl": 3, "wait": 1, "command": ("job", "--wait", "2")}),
-        ("lock a job -- --ttl 3", {"ttl": 10, "command": ("job", "--", "--ttl", "3")}),
+        ("lock a job -- --ttl 3", {"ttl": 15, "command": ("job", "--", "--ttl", "3")}),
         ("lock a -- --wait 0", {"wait": None, "command": ("--wait", "0")}),
         ("lock a --label -- -- job", {"label": "--", "command": ("job",)}),
         ("lock -- --wait job", {"name": "--wait", "command": ("job",)}),

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ostraka.cli.app import run
+from ostraka._cli.app import run
 from ostraka.errors import Status, to_wire
 from ostraka.v1.cluster_pb2 import Node
 from ostraka.v1.common_pb2 import CHANGE_REJECTED
@@ -28,7 +28,7 @@ def cluster() -> FakeCluster:
 def node(
     cluster: FakeCluster, capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> NodeCommand:
-    monkeypatch.setattr("ostraka._calls.changes.POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr("ostraka._core.calls.changes.POLL_INTERVAL_S", 0.001)
     return lambda *arguments: Outcome(run(["node", *arguments], session_of(cluster)), *capfdbinary.readouterr())
 
 
@@ -161,11 +161,6 @@ def test_a_drain_waits_for_the_leaders_and_reports_when_it_ends(node: NodeComman
     assert node("undrain", "n1") == (0, b"n1 is not drained and can lead shards\n", b"")
     assert not cluster.membership.entry("n1").drained
     assert [node("drain", "n1", "--for", each).code for each in ("0", "400d", "soon")] == [2, 2, 2]
-
-
-def test_an_older_release_is_named_as_the_cause(capfd: pytest.CaptureFixture[str]) -> None:
-    assert run(["node", "list"], session_of(FakeCluster())) == 4
-    assert "older release" in capfd.readouterr().err
 
 
 def test_an_upgrade_can_be_finished_without_dead_nodes(ostraka: Runner) -> None:

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 import pytest
 
+from ostraka._protocol.values import DeleteResult, KeyValue
 from ostraka.errors import ConnectionLost, OutcomeUnknown, TooLarge
-from ostraka.values import DeleteResult, KeyValue
 from tests.cli.fakes import FakeClient, Runner
 
 BYTES_MAX = 100
@@ -36,7 +36,7 @@ class LimitedClient(FakeClient):
 
 @pytest.fixture
 def client(monkeypatch: pytest.MonkeyPatch) -> LimitedClient:
-    monkeypatch.setattr("ostraka._calls.paged_delete.PAGE_KEYS", 8)
+    monkeypatch.setattr("ostraka._core.calls.paged_delete.PAGE_KEYS", 8)
     return LimitedClient({key: KeyValue(key, b"", 1, 1, 1) for key in NEIGHBOURS})
 
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from ostraka.cli.app import run
-from ostraka.cli.output.placement import map_lines
+from ostraka._cli.app import run
+from ostraka._cli.output.placement import map_lines
 from ostraka.v1.cluster_pb2 import ConfigurePlacementRequest, ShardMove
 from tests.cli.commands.scripted_cluster import session_of
 from tests.cli.fakes import Outcome
@@ -26,7 +26,7 @@ def cluster() -> FakeCluster:
 def command(
     cluster: FakeCluster, capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> Command:
-    monkeypatch.setattr("ostraka._calls.changes.POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr("ostraka._core.calls.changes.POLL_INTERVAL_S", 0.001)
     return lambda *arguments: Outcome(run(list(arguments), session_of(cluster)), *capfdbinary.readouterr())
 
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from ostraka.cli.exits import Exit
+from ostraka._cli.exits import Exit
 from ostraka.v1.quota_pb2 import Quota
 from tests.cli.fakes import FakeClient, Runner
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from ostraka.cli.commands import keys as keys_commands
+from ostraka._cli.commands import keys as keys_commands
 from tests.cli.fakes import FakeClient, Runner
 
 
@@ -28,7 +28,7 @@ def test_a_table_lists_the_keys_in_order(filled: Runner) -> None:
 @pytest.mark.parametrize(
     ("arguments", "keys"),
     [
-        (("a2",), "a2 b1 c"),
+        (("--start", "a2"), "a2 b1 c"),
         (("a2", "c"), "a2 b1"),
         (("--prefix", "a"), "a1 a2"),
         (("--limit", "3"), "a1 a2 b1"),
@@ -40,15 +40,21 @@ def test_the_arguments_select_the_keys(filled: Runner, arguments: tuple[str, ...
     assert [json.loads(line)["key"] for line in filled("range", *arguments, "--json").out.splitlines()] == keys.split()
 
 
+def test_a_lone_start_is_rejected_because_it_reads_like_a_prefix(filled: Runner) -> None:
+    result = filled("range", "a")
+    assert (result.code, result.out) == (2, b"")
+    assert b"--prefix" in result.err
+
+
 def test_json_lines_have_every_field(filled: Runner) -> None:
-    assert json.loads(filled("range", "c", "--json").out) == {
+    assert json.loads(filled("range", "--start", "c", "--json").out) == {
         "key": "c",
         "value": "value of c",
         "create_revision": 5,
         "mod_revision": 5,
         "version": 1,
     }
-    assert "value" not in json.loads(filled("range", "c", "--json", "--keys-only").out)
+    assert "value" not in json.loads(filled("range", "--start", "c", "--json", "--keys-only").out)
 
 
 def test_count(filled: Runner) -> None:

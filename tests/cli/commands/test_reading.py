@@ -8,9 +8,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from ostraka import errors
-from ostraka.cli.exits import Exit
-from ostraka.cli.parameters import moment
-from ostraka.position import Position
+from ostraka._cli.exits import Exit
+from ostraka._cli.parameters import moment
+from ostraka._protocol.position import Position
 from ostraka.v1 import common_pb2
 from tests.cli.fakes import FakeClient, Runner
 

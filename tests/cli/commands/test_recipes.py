@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from ostraka.cli.process import child
+from ostraka._cli.process import child
 from tests.cli.commands.scripted_process import ExitsWith7
 
 

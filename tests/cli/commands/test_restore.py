@@ -11,8 +11,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from ostraka.backup import restore as library
+from ostraka.backup._writer import BackupWriter, CutWriter
 from ostraka.backup.model import Shard
-from ostraka.backup.writer import BackupWriter, CutWriter
 from ostraka.errors import RestoreIncomplete, RestoreRejected
 from tests.cli.fakes import Runner
 

@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from ostraka.cli.commands.serve import serve
+from ostraka._cli.commands.serve import serve
 from ostraka_server.config import Config
 from tests.cli.fakes import Runner
 from tests.config_flags import FLAGS

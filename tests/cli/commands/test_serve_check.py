@@ -10,8 +10,11 @@ from random import Random
 
 import pytest
 
+from ostraka.v1.access_pb2 import ACCESS_ON
+from ostraka_server.access.freshness import Stamp
 from ostraka_server.disk.directory.data_directory import DataDirectory
 from ostraka_server.paxos.formation import FormationStage
+from tests.certificates import create_certs
 from tests.tls.organization import Organization
 
 
@@ -126,3 +129,36 @@ def test_warnings_do_not_fail_the_check(check, tmp_path):
     )
     assert code == 0
     assert all(each in err for each in ("n1 expires in 2 h", "256 MiB of memory", "token would be ignored"))
+
+
+@pytest.mark.parametrize(
+    ("remedy", "expected_code", "is_reported"),
+    [
+        ("none", 4, True),
+        ("emergency token", 4, True),
+        ("client CA", 0, False),
+        ("mode on", 0, False),
+        ("open", 0, False),
+    ],
+)
+def test_a_node_that_would_refuse_its_callers_is_reported(check, tmp_path, remedy, expected_code, is_reported):
+    certs = create_certs(tmp_path / "certs", "n1", clients=("shop",))
+    options = ["--tls-ca", certs / "ca.crt", "--tls-cert", certs / "n1.crt", "--tls-key", certs / "n1.key"]
+    options += ["--listen-client", "0.0.0.0:7401", "--advertise-client", "127.0.0.1:7401"]
+    options += {
+        "emergency token": ["--access-admin-token-file", tmp_path / "token"],
+        "client CA": ["--tls-client-ca", certs / "client-ca.crt"],
+        "open": ["--require-tls", "false"],
+    }.get(remedy, [])
+    with opened(tmp_path):
+        (tmp_path / "data/n1/access.json").write_text(Stamp(1, ACCESS_ON if remedy == "mode on" else 0).encode())
+        code, err = check(*options)
+    assert (code, "callers on other hosts would be refused" in err) == (expected_code, is_reported)
+
+
+def test_a_new_node_with_an_emergency_token_passes_without_a_client_ca(check, tmp_path):
+    certs = create_certs(tmp_path / "certs", "n1")
+    options = ["--tls-ca", certs / "ca.crt", "--tls-cert", certs / "n1.crt", "--tls-key", certs / "n1.key"]
+    options += ["--listen-client", "0.0.0.0:7401", "--advertise-client", "127.0.0.1:7401"]
+    code, err = check(*options, "--access-admin-token-file", tmp_path / "token")
+    assert (code, "callers on other hosts would be refused" in err) == (0, True)

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from ostraka.cli.exits import Exit
+from ostraka._cli.exits import Exit
 from ostraka.errors import (
     ConnectionLost,
     DeadlineExceeded,

@@ -4,8 +4,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from ostraka.cli.formats.token_floor import MARGIN
-from ostraka.errors import NotUpgraded, PermissionDenied
+from ostraka._cli.token_floor import MARGIN
+from ostraka.errors import PermissionDenied
 from ostraka.v1.lock_pb2 import LockInfo
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.real_node import over_shards
@@ -71,11 +71,11 @@ def test_an_invalid_floor_loads_nothing(ostraka, client, dump, text):
     assert client.rows == {}
 
 
-def test_an_older_cluster_fails_the_load_only_if_the_floor_was_requested(ostraka, client, dump):
+def test_a_denial_fails_the_load_only_if_the_floor_was_requested(ostraka, client, dump):
     dump.with_name("dump.token-floor").write_bytes(b"\xef\xbb\xbf7\r\n")
-    client.failures = [NotUpgraded("level 9")]
+    client.failures = [PermissionDenied("admin is needed")]
     assert (ostraka("load", "--token-floor=7", str(dump)).code, client.rows) == (4, {})
-    client.failures = [NotUpgraded("level 9")]
+    client.failures = [PermissionDenied("admin is needed")]
     loaded = ostraka("load", str(dump))
     assert (loaded.code, list(client.rows)) == (0, [b"a"])
     assert b"the token floor 7 was not applied" in loaded.err

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ostraka.cli.commands.operations import top
+from ostraka._cli.commands.operations import top
 from ostraka.errors import ConnectionLost, PermissionDenied
 from ostraka.v1.top_pb2 import TopRequest, TopResponse, TopRow
 from tests.cli.fakes import FakeClient, Runner

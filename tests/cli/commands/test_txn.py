@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.cli.exits import Exit
-from ostraka.cli.txn_syntax.operations import USAGES
+from ostraka._cli.exits import Exit
+from ostraka._cli.output.console import printable
+from ostraka._cli.txn_syntax.operations import USAGES
 from ostraka.errors import OutcomeUnknown
 from tests.cli.fakes import FakeClient, Outcome, Runner
 
@@ -175,7 +176,7 @@ def test_ambiguous_input_is_rejected_with_its_line_and_a_remedy(
     assert (outcome.code, client.calls) == (Exit.USAGE, [])
     printed = outcome.err.decode()
     assert f"line {line}: " in printed and message in printed
-    assert printed.endswith(f"\n  {text.splitlines()[line - 1].strip()}\n")
+    assert printed.endswith(f"\n  {printable(text.splitlines()[line - 1].strip())}\n")
 
 
 def test_an_unreachable_branch_causes_a_warning(ostraka: Runner, tmp_path: Path) -> None:

@@ -8,11 +8,11 @@ import re
 
 import pytest
 
-from ostraka.cli.app import run
-from ostraka.cli.exits import Exit
-from ostraka.cli.session import Failure, Session, exit_code_of
+from ostraka._cli.app import run
+from ostraka._cli.exits import Exit
+from ostraka._cli.session import Failure, Session, exit_code_of
+from ostraka._protocol.position import Position
 from ostraka.errors import OstrakaError
-from ostraka.position import Position
 from ostraka.txn import Put
 from tests.cli.fakes import Outcome
 from tests.simulation.stack.simulator import cluster as simulator

@@ -11,8 +11,8 @@ import sys
 
 import pytest
 
-from ostraka.cli.exits import Exit
-from ostraka.values import Event, KeyValue
+from ostraka._cli.exits import Exit
+from ostraka._protocol.values import Event, KeyValue
 from tests.cli.commands import scripted_watch
 
 LARGE = bytes(range(256)) * 4096

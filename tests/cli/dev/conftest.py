@@ -9,5 +9,5 @@ import pytest
 def release_ports(monkeypatch):
     """Release the ports that a test has planned, as the exit of `ostraka dev` does."""
     with ExitStack() as held:
-        monkeypatch.setattr("ostraka._devcluster.ports._held_until_exit", held)
+        monkeypatch.setattr("ostraka.testing._devcluster.ports._held_until_exit", held)
         yield

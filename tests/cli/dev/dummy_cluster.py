@@ -9,8 +9,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from ostraka._devcluster.plan import Node, plan
-from ostraka.cli.commands.dev import run_cluster
+from ostraka._cli.commands.dev import run_cluster
+from ostraka.testing._devcluster.plan import Node, plan
 
 CHILD = """
 import http.server, os, signal, sys

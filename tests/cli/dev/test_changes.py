@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._devcluster.plan import next_name, plan
-from ostraka._devcluster.ports import HOST, find_free
-from ostraka._shared import tokens
-from ostraka.cli.commands import dev
-from ostraka.cli.dev.control import PIPE, Request, is_listening, listening, receive, send
-from ostraka.cli.dev.files import ClusterFiles
-from ostraka.cli.dev.newcomer import why_not_wipe
-from ostraka.cli.dev.supervisor import Log, Ready, Send, Start, Supervisor, Wipe
+from ostraka._cli.commands import dev
+from ostraka._cli.dev.control import PIPE, Request, is_listening, listening, receive, send
+from ostraka._cli.dev.files import ClusterFiles
+from ostraka._cli.dev.newcomer import why_not_wipe
+from ostraka._cli.dev.supervisor import Log, Ready, Send, Start, Supervisor, Wipe
+from ostraka._protocol import tokens
+from ostraka.testing._devcluster.plan import next_name, plan
+from ostraka.testing._devcluster.ports import HOST, find_free
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, Shard, ShardsResponse
 from ostraka_server.config import Config
 from tests.cli.fakes import Runner

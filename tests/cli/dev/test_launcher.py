@@ -8,7 +8,7 @@ import signal
 from contextlib import closing
 from pathlib import Path
 
-from ostraka._devcluster.launcher import Launcher
+from ostraka.testing._devcluster.launcher import Launcher
 
 TIMEOUT_S = 60
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._devcluster.plan import plan
-from ostraka._devcluster.ports import in_use, listeners, reserved
-from ostraka.cli.exits import Exit
+from ostraka._cli.exits import Exit
+from ostraka.testing._devcluster.plan import plan
+from ostraka.testing._devcluster.ports import in_use, listeners, reserved
 from tests.cli.fakes import Runner
 
 
@@ -69,7 +69,7 @@ def test_free_ports_avoid_those_of_outgoing_connections_with_any_ephemeral_range
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ephemeral: str, expected: range
 ) -> None:
     (tmp_path / "range").write_text(ephemeral)
-    monkeypatch.setattr("ostraka._devcluster.ports._EPHEMERAL_FILE", tmp_path / "range")
+    monkeypatch.setattr("ostraka.testing._devcluster.ports._EPHEMERAL_FILE", tmp_path / "range")
 
     with reserved(45) as ports:
         assert len(set(ports)) == 45 and all(port in expected for port in ports)

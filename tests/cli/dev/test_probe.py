@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._devcluster.plan import plan
-from ostraka.cli.commands import dev
-from ostraka.cli.dev import probe
+from ostraka._cli.commands import dev
+from ostraka._cli.dev import probe
 from ostraka.errors import ConnectionLost
+from ostraka.testing._devcluster.plan import plan
 from tests.cli.fakes import FakeClient
 
 (NODE,) = plan(1, Path("unused"), 7400)
@@ -54,7 +54,7 @@ def test_the_keys_come_from_the_option_or_else_the_environment(monkeypatch, tmp_
         def __init__(self, files, *_, probe, **__) -> None:
             self.run = lambda: probe(files.nodes[0])
 
-    monkeypatch.setattr("ostraka.cli.dev.processes.Processes", ProbeOnce)
+    monkeypatch.setattr("ostraka._cli.dev.processes.Processes", ProbeOnce)
     monkeypatch.setattr(dev, "is_pending", lambda _: False)
     monkeypatch.setenv("OSTRAKA_SPLIT_AT", variable)
     assert dev.run_cluster(plan(1, tmp_path, 7400), tmp_path, lambda _: [], option) is ready

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._devcluster.plan import node_toml, plan
+from ostraka.testing._devcluster.plan import node_toml, plan
 from ostraka_server.config import Config
 from ostraka_server.config.settings import ConfigError
 

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from ostraka.cli.dev.supervisor import (
+from ostraka._cli.dev.supervisor import (
     GRACE_S,
     PROBE_S,
     SLOW_S,

@@ -2,7 +2,7 @@
 
 import json
 
-from ostraka.cli.formats.records import BadRecord, record_of
+from ostraka._cli.formats.records import BadRecord, record_of
 
 
 def decode_record(line: bytes) -> tuple[bytes, bytes]:

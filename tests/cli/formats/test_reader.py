@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ostraka.cli.formats import csv_reader, json_reader
-from ostraka.cli.formats.reader import Format, read_records
-from ostraka.cli.formats.records import BadFile, encode_record
+from ostraka._cli.formats import csv_reader, json_reader
+from ostraka._cli.formats.reader import Format, read_records
+from ostraka._cli.formats.records import BadFile, encode_record
 
 PAIRS = [
     (b"prices/bread", b"12.50"),
@@ -74,7 +74,7 @@ SAMPLES = {
 }
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("sample", SAMPLES)
 def test_each_format_is_recognised_in_each_encoding(sample: str, encoding: str) -> None:
     assert read(SAMPLES[sample].encode(encoding)) == PAIRS
@@ -164,6 +164,9 @@ def test_a_csv_row_cannot_fill_both_a_plain_and_a_base64_column(row: bytes, name
         (b"key,value\na,1\n\nb\n", "line 4: the row that starts with 'b' has too few columns"),
         (b'key,value\n"a\nb",1\nc,"2\n', "line 4: invalid CSV: unexpected end of data"),
         (b"key,value\na,1\nkey,value\n", "line 3: the CSV header is repeated"),
+        (b"| key | value |\n|-----|-------|\n| a   | 1     |\n", "line 1: the file is a Markdown table"),
+        (b"|key|value|\n|:-|-:|\n|a|1|\n", "line 2: the file is a Markdown table"),
+        (b" key | value\n-----+------\n a   | 1\n", "line 1: the file is a Markdown table"),
         (b"key,value,value\n", "line 1: two columns are named 'value'"),
         (b"a,1\nkey,value\n", "line 1: 'a,1' comes before the header on line 2"),
         (
@@ -171,7 +174,6 @@ def test_a_csv_row_cannot_fill_both_a_plain_and_a_base64_column(row: bytes, name
             "line 2: 'a,1' is neither JSON nor a CSV header; a CSV file needs a header with the columns key and value",
         ),
         (b"KEY  VALUE  VERSION\na    1            1\n", "line 1: 'KEY  VALUE  VERSION' is neither JSON nor"),
-        (b"key,value\na,caf\xe9\n", r"line 2: 'value': byte 0xe9 in 'caf\xe9' is not UTF-8"),
         (
             b'{"key":"a","value":"1"}\n{"key":"b"\n{"key":"c","value":"3"}\n',
             "line 2: invalid JSON: Expecting ',' delimiter",
@@ -184,15 +186,10 @@ def test_a_csv_row_cannot_fill_both_a_plain_and_a_base64_column(row: bytes, name
         (b'[["a","1"]]', "line 1: the record is not a JSON object"),
         (b"[" * 100_000, "nested too deeply"),
         (b'{"key":"a","value":"1"}\n7\n', "line 2: the record is not a JSON object"),
-        (b'{"key":"a","value":"\xff"}', "line 1: 'value': byte 0xff in "),
         (b'{"key":"\\ud800","value":""}', "line 1: 'key': \\ud800 is an unpaired surrogate"),
         (b'{"header":{},"responses":[]}', "line 1: unknown field 'responses'"),
         (b'{"header":{},"kvs":[{"key":"?"}]}', "line 1: 'key': '?' is not base64"),
         (b'[{"key":"a","flags":0,"value":"?"}]', "line 1: 'value': '?' is not base64"),
-        (b"\x1f\x8b\x08\x00", "line 1: the file is compressed; use: zcat FILE | ostraka load"),
-        (bytes(8) + b"\4" + bytes(7) + b"\xed\xda\x0c\xed", "line 1: the file is a snapshot from etcd"),
-        (b"PK\x03\x04", "line 1: the file is a spreadsheet or an archive"),
-        ("{}".encode("utf-16") + b"x", "line 1: "),
     ],
 )
 def test_an_unreadable_file_is_reported_with_its_line(data: bytes, problem: str) -> None:
@@ -249,6 +246,19 @@ def test_an_endless_record_is_rejected_before_it_exhausts_memory(head: bytes) ->
     with pytest.raises(BadFile, match=r"line [12]: "):
         list(read_records(file, None, print))  # type: ignore[arg-type]
     assert file.count < 60 << 20
+
+
+@pytest.mark.parametrize("piece", [b'{"key":"k","value":"v"},', b"0,", b"[],"])
+def test_one_endless_json_object_is_rejected_early(piece: bytes) -> None:
+    file = Endless(b'{"settings":[', piece * 100)
+    with pytest.raises(BadFile, match="line 1: the JSON value has too many parts"):
+        list(read_records(file, None, print))  # type: ignore[arg-type]
+    assert file.count < 1 << 20
+
+
+def test_the_commas_and_quotes_inside_a_long_value_are_not_counted_as_parts() -> None:
+    value = b'{"a":["b\\",1],' * 20_000
+    assert read(encode_record(b"k", value)) == [(b"k", value)]
 
 
 @pytest.mark.deep

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ostraka.cli.formats.records import BadRecord, encode_record
+from ostraka._cli.formats.records import BadRecord, encode_record
 from tests.cli.formats.lines import decode_record
 
 

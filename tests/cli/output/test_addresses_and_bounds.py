@@ -5,8 +5,8 @@ import re
 import click
 import pytest
 
-from ostraka.cli.app import ostraka
-from ostraka.cli.output.table import Column, fitted
+from ostraka._cli.app import ostraka
+from ostraka._cli.output.table import Column, fitted
 
 
 def contexts(command, parent=None):

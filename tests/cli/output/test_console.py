@@ -7,7 +7,7 @@ from contextlib import redirect_stdout
 
 import pytest
 
-from ostraka.cli.output.console import printable, write_json, write_table
+from ostraka._cli.output.console import printable, write_json, write_table
 from tests.cli.fakes import Runner
 from tests.cli.output.screens import Screen
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.cli.formats.records import encode_record
-from ostraka.cli.output.files import opened
+from ostraka._cli.formats.records import encode_record
+from ostraka._cli.output.files import opened
 from tests.cli.fakes import Runner
 
 DUMPED = encode_record(b"k", b"v")
@@ -62,7 +62,7 @@ def test_a_descriptor_from_the_shell_is_appended_to(filled: Runner, tmp_path: Pa
 def test_symbolic_links_are_followed_and_kept(filled: Runner, tmp_path: Path) -> None:
     (tmp_path / "there").mkdir()
     link, dangling = tmp_path / "link", tmp_path / "dangling"
-    (tmp_path / "there" / "real").write_bytes(b"yesterday's")
+    (tmp_path / "there" / "real").write_bytes(b'{"key":"yesterday","value":""}\n')
     link.symlink_to("there/real")
     dangling.symlink_to("there/new")
     assert filled("dump", str(link)).code == filled("dump", str(dangling)).code == 0
@@ -70,14 +70,12 @@ def test_symbolic_links_are_followed_and_kept(filled: Runner, tmp_path: Path) ->
     assert {path.name: path.read_bytes() for path in (tmp_path / "there").iterdir()} == {"real": DUMPED, "new": DUMPED}
 
 
-def test_a_file_keeps_its_mode_and_a_new_file_gets_the_default_mode(filled: Runner, tmp_path: Path) -> None:
-    private, new, other = tmp_path / "private", tmp_path / "new", tmp_path / "other"
-    private.touch()
-    private.chmod(0o600)
-    filled("dump", str(private))
-    filled("dump", str(new))
-    other.touch()
-    assert (mode(private), mode(new)) == (0o600, mode(other))
+def test_a_file_keeps_its_mode_and_only_the_owner_can_read_a_new_one(filled: Runner, tmp_path: Path) -> None:
+    shared, new = tmp_path / "shared", tmp_path / "new"
+    shared.touch()
+    shared.chmod(0o640)
+    assert filled("dump", str(shared)).code == filled("dump", str(new)).code == 0
+    assert (mode(shared), mode(new)) == (0o640, 0o600)
 
 
 def test_concurrent_writers_leave_a_complete_file(tmp_path: Path) -> None:
@@ -103,8 +101,8 @@ def test_the_partial_file_of_a_killed_dump_is_reused(filled: Runner, tmp_path: P
 @pytest.mark.parametrize("where", ["/dev/full", "-"])
 def test_a_full_disk_is_reported_instead_of_success(where: str) -> None:
     script = (
-        "import sys; from ostraka.cli.app import run; from ostraka.cli.session import Session;"
-        "from tests.cli.fakes import FakeClient; from ostraka.values import KeyValue;"
+        "import sys; from ostraka._cli.app import run; from ostraka._cli.session import Session;"
+        "from tests.cli.fakes import FakeClient; from ostraka._protocol.values import KeyValue;"
         "rows = {b'k': KeyValue(b'k', b'v', 2, 2, 1)};"
         f"sys.exit(run(['dump', {where!r}], Session(connect=lambda *_: FakeClient(rows))))"
     )

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from ostraka.cli.output.nodes import completed_fraction, move_lines, progress_line
-from ostraka.cli.output.progress import status_display
+from ostraka._cli.output.nodes import completed_fraction, move_lines, progress_line
+from ostraka._cli.output.progress import status_display
 from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesResponse, ShardMove
 
 MOVES = [ShardMove(shard=shard, from_nodes=["n3"], to_nodes=["n4"]) for shard in range(4)]

@@ -2,8 +2,8 @@
 
 from contextlib import redirect_stdout
 
-from ostraka.cli.output.printer import Note, Table
-from ostraka.cli.session import Session
+from ostraka._cli.output.printer import Note, Table
+from ostraka._cli.session import Session
 from tests.cli.output.screens import Screen
 
 REPORT = ["first", b"\xff\n", Table(("A", "B", "N"), [("a", "b", 10)], hidden=("B",)), Note("a \x1b note"), "last"]

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from ostraka.cli.process.child import Child
-from ostraka.cli.process.guarded_command import Guard, GuardedCommand, StopPolicy
-from ostraka.cli.process.signals import Received, Signals
-from ostraka.cli.process.tree import Process
-from ostraka.cli.session import Failure
+from ostraka._cli.process.child import Child
+from ostraka._cli.process.guarded_command import Guard, GuardedCommand, StopPolicy
+from ostraka._cli.process.signals import Received, Signals
+from ostraka._cli.process.tree import Process
+from ostraka._cli.session import Failure
 from tests.rigs.clocks import VirtualClock, virtual_time
 
 KILL_AFTER_S = 7.0
@@ -21,7 +21,7 @@ KILL_AFTER_S = 7.0
 class Job(Child):
     """A running command with one background process, which ignores SIGTERM."""
 
-    def __init__(self, clock: VirtualClock, *, killable: bool) -> None:
+    def __init__(self, clock: VirtualClock, *, killable: bool, ttl: float = 1e6) -> None:
         super().__init__()
         self.tree = SimpleNamespace(running=lambda: {Process(41, "0"): None})
         self.is_fully_tracked = True
@@ -29,7 +29,8 @@ class Job(Child):
         self.stops: list[tuple[float, bool]] = []
         self.lost, self.signals = asyncio.Event(), Signals()
         self._clock, self._killable = clock, killable
-        guard = Guard("door", lambda: not self.lost.is_set(), self.lost)
+        self.valid_until = clock.now() + ttl
+        guard = Guard("door", lambda: not self.lost.is_set(), self.lost, ttl, lambda: self.valid_until)
         command = GuardedCommand("job", self, guard, StopPolicy(KILL_AFTER_S, leave_background=False), clock)
         self.run = asyncio.create_task(command.run(self.signals))
 
@@ -43,6 +44,9 @@ class Job(Child):
             self.exited.set()
             self.ended.set()
 
+    def set_deadline(self, deadline: float) -> None:
+        self.deadline = deadline
+
     def close(self) -> None:
         pass
 
@@ -55,6 +59,48 @@ async def test_sigkill_follows_sigterm_after_the_configured_time(clock: VirtualC
         await job.run
     (terminated_at, first), (killed_at, second) = job.stops
     assert (first, second, killed_at - terminated_at) == (False, True, pytest.approx(KILL_AFTER_S))
+
+
+@pytest.mark.parametrize(("ttl", "grace_s"), [(15, 5), (60, KILL_AFTER_S)])
+@virtual_time
+async def test_a_job_whose_lock_is_not_renewed_is_dead_at_the_expiry(clock: VirtualClock, ttl, grace_s) -> None:
+    job = Job(clock, killable=True, ttl=ttl)
+    await clock.sleep(ttl / 3)
+    job.valid_until = clock.now() + ttl  # This is the last renewal.
+    with pytest.raises(Failure, match="could not be renewed in time, and job was stopped"):
+        await job.run
+    assert job.stops == [(pytest.approx(job.valid_until - grace_s), False), (pytest.approx(job.valid_until), True)]
+
+
+@virtual_time
+async def test_the_deadline_of_the_job_follows_the_renewals(clock: VirtualClock) -> None:
+    job = Job(clock, killable=True, ttl=12)
+    for _ in range(5):
+        await clock.sleep(2)
+        job.valid_until = clock.now() + 12
+        await clock.sleep(2)
+        assert job.deadline == job.valid_until
+    job.run.cancel()
+
+
+@virtual_time
+async def test_a_job_that_is_seen_to_end_only_after_the_loss_is_no_success(clock: VirtualClock) -> None:
+    job = Job(clock, killable=True)
+    for event in (job.lost, job.exited, job.ended):
+        event.set()
+    with pytest.raises(Failure, match="another holder may have run") as failure:
+        await job.run
+    assert failure.value.code == 4
+
+
+@virtual_time
+async def test_the_expiry_shortens_the_time_that_a_signal_has_granted(clock: VirtualClock) -> None:
+    job = Job(clock, killable=True, ttl=6)
+    await clock.sleep(1)
+    job.signals.receiver(Received(signal.SIGTERM, from_terminal=False))
+    with pytest.raises(Failure):
+        await job.run
+    assert job.stops[-1] == (pytest.approx(job.valid_until), True)
 
 
 @virtual_time

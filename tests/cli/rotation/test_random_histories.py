@@ -17,11 +17,11 @@ from random import Random
 
 import pytest
 
-from ostraka.cli.exits import Exit
-from ostraka.cli.rotation import locations, run
-from ostraka.cli.rotation.locations import Directory, Remote
-from ostraka.cli.rotation.run import NOT_UPLOADED, Rotation
-from ostraka.cli.session import Failure
+from ostraka._cli.exits import Exit
+from ostraka._cli.rotation import locations, run
+from ostraka._cli.rotation.locations import Directory, Remote
+from ostraka._cli.rotation.run import NOT_UPLOADED, Rotation
+from ostraka._cli.session import Failure
 
 STEPS = 40
 DAY = timedelta(days=1)

@@ -13,8 +13,8 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from ostraka.cli.rotation.locations import Remote
-from ostraka.cli.rotation.retention import Backup
+from ostraka._cli.rotation.locations import Remote
+from ostraka._cli.rotation.retention import Backup
 from tests.e2e.harness import tool
 
 pytestmark = pytest.mark.long

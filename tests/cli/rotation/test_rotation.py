@@ -16,12 +16,12 @@ from random import Random
 
 import pytest
 
-from ostraka.cli.exits import Exit
-from ostraka.cli.rotation import locations, run
-from ostraka.cli.rotation.locations import Directory, Remote
-from ostraka.cli.rotation.retention import TOLERANCE, Backup, backups_among, retained
-from ostraka.cli.rotation.run import NOT_UPLOADED, Rotation
-from ostraka.cli.session import Failure
+from ostraka._cli.exits import Exit
+from ostraka._cli.rotation import locations, run
+from ostraka._cli.rotation.locations import Directory, Remote
+from ostraka._cli.rotation.retention import TOLERANCE, Backup, backups_among, retained
+from ostraka._cli.rotation.run import NOT_UPLOADED, Rotation
+from ostraka._cli.session import Failure
 from tests.backup.files import create
 
 DAY = timedelta(days=1)

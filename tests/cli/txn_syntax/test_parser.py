@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka.cli.txn_syntax.compares import compare
-from ostraka.cli.txn_syntax.operations import operation
-from ostraka.cli.txn_syntax.parser import TxnParser, split_lines
-from ostraka.cli.txn_syntax.tokens import BadLine, Token, as_text, tokenize
-from ostraka.parsing.text import as_utf8
-from ostraka.position import Position
+from ostraka._cli.txn_syntax.compares import compare
+from ostraka._cli.txn_syntax.operations import operation
+from ostraka._cli.txn_syntax.parser import TxnParser, split_lines
+from ostraka._cli.txn_syntax.tokens import BadLine, Token, tokenize
+from ostraka._protocol.position import Position
+from ostraka._util.parsing.decoding import decoded
 from ostraka.v1 import kv_pb2
 
 
@@ -35,8 +35,8 @@ from ostraka.v1 import kv_pb2
 )
 def test_each_operation_is_assigned_to_the_intended_branch(text: str, then: list[str], otherwise: list[str]) -> None:
     parser = TxnParser()
-    for line in split_lines(as_utf8(text.encode())):
-        parser.add(as_text(line))
+    for line in split_lines(decoded(text.encode())):
+        parser.add(line)
     assert [parser.lines[operation] for operation in parser.then] == then
     assert [parser.lines[operation] for operation in parser.otherwise] == otherwise
 
@@ -144,8 +144,9 @@ def test_bad_compares(line: str, message: str) -> None:
         ("del --range-end b", "either a KEY or --prefix"),
         ("del --prefix p --range-end z", "cannot combine --prefix with --range-end"),
         ('del --prefix ""', "must not be empty"),
+        ("range a", "START without END is ambiguous"),
         ("range a --prefix b", "cannot combine --prefix with START or END"),
-        ("range --count --limit 1", "only with --prefix and --revision"),
+        ("range --count --limit 1", "only with --start, --prefix and --revision"),
         ("range --sort-by size", "mod or value, not 'size'"),
         ('get "a"b', "check for a missing quote"),
     ],
@@ -171,7 +172,7 @@ def test_bad_operations(line: str, message: str) -> None:
         ("del a --range-end c", {"delete": kv_pb2.DeleteRequest(key=b"a", range_end=b"c")}),
         ("del --prefix a", {"delete": kv_pb2.DeleteRequest(key=b"a", range_end=b"b")}),
         ("range", {"range": kv_pb2.RangeRequest(key=b"\0", range_end=b"\0")}),
-        ("range a", {"range": kv_pb2.RangeRequest(key=b"a", range_end=b"\0")}),
+        ("range --start a", {"range": kv_pb2.RangeRequest(key=b"a", range_end=b"\0")}),
         (
             "range a c --limit 2 --keys-only --sort-by mod --descending --revision 3",
             {

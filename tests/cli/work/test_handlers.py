@@ -6,7 +6,7 @@ from functools import wraps
 import pytest
 
 from ostraka import Job, TypedJob
-from ostraka.cli.work.handlers import Typed, Untyped, annotated_type
+from ostraka._cli.work.handlers import Typed, Untyped, annotated_type
 
 HEADERS = {"strings": "from __future__ import annotations"}
 """The ways in which a module can postpone the evaluation of its annotations."""

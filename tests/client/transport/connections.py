@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ostraka.transport.connection import Connection
+from ostraka._transport.connection import Connection
 from ostraka.v1.exchange_pb2 import Command, Reply
 from tests.rigs.clocks import VirtualClock
 from tests.rigs.transport.cluster import FakeCluster, FakeNode

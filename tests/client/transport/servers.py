@@ -12,8 +12,8 @@ from typing import Any
 import grpc
 import pytest
 
-from ostraka.transport import TransportError
-from ostraka.transport.grpc import GrpcTransport
+from ostraka._transport import TransportError
+from ostraka._transport.grpc import GrpcTransport
 from ostraka.v1.exchange_pb2 import Error
 
 

@@ -7,8 +7,8 @@ import socket
 
 import pytest
 
-from ostraka.transport.connector import LOOKUP_REUSED_S
-from ostraka.transport.grpc import GrpcTransport
+from ostraka._transport.connector import LOOKUP_REUSED_S
+from ostraka._transport.grpc import GrpcTransport
 from tests.client.transport.name_server import NAME, NameServer
 from tests.client.transport.servers import answered, started
 from tests.rigs.clocks import FrozenClock
@@ -74,7 +74,7 @@ def test_a_dead_ip_address_of_a_name_is_skipped(first: str, monkeypatch: pytest.
         await transport.close()
         await server.stop(None)
 
-    monkeypatch.setattr("ostraka.transport.connector.HANDSHAKE_TIMEOUT_S", 3600)
+    monkeypatch.setattr("ostraka._transport.connector.HANDSHAKE_TIMEOUT_S", 3600)
     asyncio.run(main())
 
 
@@ -86,7 +86,7 @@ def test_a_name_is_resolved_if_no_thread_can_be_started(monkeypatch: pytest.Monk
         NameServer(monkeypatch, "127.0.0.1")
         transport, (server, port) = GrpcTransport(), await started("127.0.0.1")
         with monkeypatch.context() as patch:
-            patch.setattr("ostraka.transport.process.start_thread", fail)
+            patch.setattr("ostraka._util.process.start_thread", fail)
             assert await answered(transport, f"{NAME}:{port}")
         await transport.close()
         await server.stop(None)

@@ -5,9 +5,9 @@ import socket
 
 import pytest
 
-from ostraka.tls import Tls
-from ostraka.transport.connector import HANDSHAKE_PAUSE_MAX_S
-from ostraka.transport.grpc import GrpcTransport
+from ostraka._transport.connector import HANDSHAKE_PAUSE_MAX_S
+from ostraka._transport.grpc import GrpcTransport
+from ostraka._transport.tls import Tls
 from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates

@@ -7,8 +7,7 @@ import asyncio
 import pytest
 
 from ostraka import errors
-from ostraka.errors import Status, to_wire
-from ostraka.transport.connection import (
+from ostraka._transport.connection import (
     COMMAND_BYTES_MAX,
     CONNECT_TIMEOUT_S,
     EXPIRY_STEP_S,
@@ -19,6 +18,7 @@ from ostraka.transport.connection import (
     QUEUED_BYTES_MAX,
     UNANSWERED_CALLS_MAX,
 )
+from ostraka.errors import Status, to_wire
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import PutResponse

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ostraka.transport.connection import ConnectionPool
+from ostraka._transport.connection import ConnectionPool
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import PutResponse

@@ -5,10 +5,10 @@ from itertools import product
 import pytest
 from hpack import Encoder
 
+from ostraka._transport import EXCHANGE
+from ostraka._transport import http2 as module
+from ostraka._transport.http2 import MESSAGE_BYTES_MAX, Http2, Rpc
 from ostraka.errors import Status, to_wire
-from ostraka.transport import EXCHANGE
-from ostraka.transport import http2 as module
-from ostraka.transport.http2 import MESSAGE_BYTES_MAX, Http2, Rpc
 from tests.rigs import http2_client as h2
 from tests.rigs.http2_client import END_STREAM, frame, message
 

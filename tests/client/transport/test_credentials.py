@@ -12,10 +12,10 @@ import hpack
 import pytest
 
 from ostraka import Unauthenticated, aio
-from ostraka.transport import connector
-from ostraka.transport.grpc import GrpcTransport, _is_loopback
-from ostraka.transport.http2 import _HeaderEncoder
-from ostraka.transport.link import Link
+from ostraka._transport import connector
+from ostraka._transport.grpc import GrpcTransport, _is_loopback
+from ostraka._transport.http2 import _HeaderEncoder
+from ostraka._transport.link import Link
 
 TOKEN = "ostraka_" + "Zq7" * 14 + "x"
 

@@ -14,10 +14,11 @@ import uvloop
 from hyperframe.frame import SettingsFrame
 
 from ostraka import errors
+from ostraka._transport import DETAIL_KEY, STATUS
+from ostraka._transport.grpc import GrpcTransport
+from ostraka._util import process
 from ostraka.aio import Client
 from ostraka.errors import Status
-from ostraka.transport import DETAIL_KEY, STATUS, process
-from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import ExchangeRequest, ExchangeResponse
 from tests.client.transport.servers import error_of

@@ -4,9 +4,9 @@ import pytest
 from hpack import Encoder
 from hyperframe.frame import DataFrame, GoAwayFrame, HeadersFrame, RstStreamFrame, SettingsFrame, WindowUpdateFrame
 
+from ostraka._transport import EXCHANGE
+from ostraka._transport.http2 import MESSAGE_BYTES_MAX, WINDOW_BYTES, Http2
 from ostraka.errors import Status
-from ostraka.transport import EXCHANGE
-from ostraka.transport.http2 import MESSAGE_BYTES_MAX, WINDOW_BYTES, Http2
 
 RESPONSE = {":status": "200", "content-type": "application/grpc"}
 REFUSED_STREAM = 7

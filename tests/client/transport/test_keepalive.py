@@ -7,9 +7,9 @@ from itertools import pairwise
 
 from hyperframe.frame import PingFrame, SettingsFrame, WindowUpdateFrame
 
-from ostraka.transport import EXCHANGE
-from ostraka.transport.http2 import Http2
-from ostraka.transport.link import KEEPALIVE_INTERVAL_S, KEEPALIVE_TIMEOUT_S, TICK_S, Link
+from ostraka._transport import EXCHANGE
+from ostraka._transport.http2 import Http2
+from ostraka._transport.link import KEEPALIVE_INTERVAL_S, KEEPALIVE_TIMEOUT_S, TICK_S, Link
 from ostraka_server.api.grpc.policy import PING_INTERVAL_MIN_MS
 from tests.rigs.clocks import virtual_time
 

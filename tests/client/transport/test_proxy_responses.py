@@ -10,13 +10,13 @@ from h2.connection import H2Connection
 from h2.events import RequestReceived
 
 from ostraka import errors
+from ostraka._transport import SHARDS, SPLIT
+from ostraka._transport.connector import ACCEPTED_PAUSES_S, REFUSED_PAUSES_S
+from ostraka._transport.grpc import GrpcTransport
+from ostraka._transport.identity import OneCluster
+from ostraka._transport.statuses import original_status
+from ostraka._transport.tls import Tls
 from ostraka.errors import Status, from_wire
-from ostraka.tls import Tls
-from ostraka.transport import SHARDS, SPLIT
-from ostraka.transport.connector import ACCEPTED_PAUSES_S, REFUSED_PAUSES_S
-from ostraka.transport.grpc import GrpcTransport
-from ostraka.transport.identity import OneCluster
-from ostraka.transport.statuses import original_status
 from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates

@@ -3,8 +3,8 @@
 import asyncio
 import socket
 
-from ostraka.clock import BootClock
-from ostraka.transport.relay import Relay, serve
+from ostraka._transport.relay import Relay, serve
+from ostraka._util.clock import BootClock
 
 
 async def echo(name, body, timeout):

@@ -10,11 +10,11 @@ from typing import Any
 import grpc
 import pytest
 
-from ostraka.clock import BootClock
+from ostraka._transport import TransportError, connector
+from ostraka._transport import link as link_module
+from ostraka._transport.grpc import GrpcTransport
+from ostraka._util.clock import BootClock
 from ostraka.errors import Status
-from ostraka.transport import TransportError, connector
-from ostraka.transport import link as link_module
-from ostraka.transport.grpc import GrpcTransport
 from ostraka_server.api.grpc import policy
 from ostraka_server.api.grpc import server as server_module
 from ostraka_server.config import Address, Limits

@@ -24,7 +24,7 @@ WRITES = {
     "delete": lambda client, key, fence: client.delete(key, fence=fence),
     "delete of a range": lambda client, key, fence: client.delete(key, end="zz", fence=fence),
     "delete of an empty range": lambda client, key, fence: client.delete(key, end=key, fence=fence),
-    "delete of everything": lambda client, key, fence: client.delete(prefix="", fence=fence),
+    "delete of everything": lambda client, key, fence: client.delete(everything=True, fence=fence),
 }
 
 

@@ -9,7 +9,6 @@ import pytest
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare, TxnRequest
-from ostraka_server.levels import Level
 from tests.coordination.txn.responses import comparable
 from tests.machine.commands import numbered, put, register, scan, txn
 from tests.rigs.clocks import turns, virtual_time
@@ -123,12 +122,6 @@ async def test_a_sequence_number_of_another_batch_is_an_error(clock):
 async def test_a_batch_without_a_lowest_key_is_invalid(clock, members):
     reply = await execute(sharded(clock), batch(*members))
     assert reply.error.detail.reason == common_pb2.INVALID
-
-
-@virtual_time
-async def test_a_batch_needs_its_feature_level(clock):
-    reply = await execute(sharded(clock, level=Level.RELEASE_0_4), batch(writing(b"a", b"z")))
-    assert reply.error.detail.reason == common_pb2.NOT_UPGRADED
 
 
 @virtual_time

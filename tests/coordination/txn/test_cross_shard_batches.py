@@ -5,8 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._calls import batcher
-from ostraka._calls.writer import Writer
+from ostraka._core.calls.writer import Writer
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown, QuotaExceeded
 from ostraka.txn import Get, Increment, Put, version
 from tests.coordination.txn.withheld_cases import CASES
@@ -80,17 +79,6 @@ def test_a_skipped_member_is_sent_again_and_a_false_compare_is_final(sent):
         assert await counts(client, *"abcyz") == [1, 1, 0, 0, 2]
 
     run(scenario)
-
-
-@pytest.mark.deep
-def test_a_cluster_below_the_feature_level_gets_no_batches(sent):
-    async def scenario(cluster):
-        client = await connected(cluster)
-        assert all(await asyncio.gather(increment(client, "a", "y"), increment(client, "b", "z")))
-        assert sent == [1, 1]
-
-    with patch.object(batcher, "CROSS_SHARD_BATCHES_LEVEL", 1000):
-        run(scenario)
 
 
 @pytest.mark.scaled

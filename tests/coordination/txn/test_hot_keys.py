@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from unittest.mock import patch
 
 import pytest
@@ -61,6 +62,61 @@ def test_the_cost_of_each_writer(keys: Sequence[str], rounds: int, entries_each:
         assert (cluster.now - began) / ROUND_TRIP_S / count < rounds + 0.5
         # A first attempt that fails stages and aborts its part in the other participant.
         assert (entries(cluster) - entries_before) / count < entries_each + 0.5 + (len(keys) - 2)
+
+    run(scenario, zones=3, distance=Distance(ROUND_TRIP_S))
+
+
+async def seconds_of(cluster: Cluster, call: Awaitable[object]) -> float:
+    began = cluster.now
+    await call
+    return cluster.now - began
+
+
+@asynccontextmanager
+async def queue_of_writers(cluster: Cluster) -> AsyncIterator[SimulatedClient]:
+    """Keep a long queue of transactions waiting for the key "z", and yield another client."""
+
+    async def write(number: int, caller: SimulatedClient) -> None:
+        while True:
+            await caller.txn(then=[Increment(f"a{number}"), Increment("z")])
+
+    other, *callers = await callers_near_the_leaders(cluster, 1 + CALLERS)
+    await other.put("zz", "")
+    async with asyncio.TaskGroup() as tasks:
+        writers = [tasks.create_task(write(number, caller)) for number, caller in enumerate(callers)]
+        await other.process.clock.sleep(CALLERS * ROUND_TRIP_S)
+        yield other
+        for writer in writers:
+            writer.cancel()
+
+
+READS = {
+    "get": lambda client: client.get("z"),
+    "get_many": lambda client: client.get_many(["z", "zz"]),
+    "range": lambda client: client.range(prefix="z").page(),
+}
+
+
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
+def test_a_read_of_a_hot_key_does_not_wait_for_the_queued_writers(read) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        async with queue_of_writers(cluster) as reader:
+            waits = [await seconds_of(cluster, read(reader)) for _ in range(5)]
+        # The queue takes two rounds for each of its writers.
+        assert max(waits) / ROUND_TRIP_S < 6, "a read index, and the rest of one transaction"
+
+    run(scenario, zones=3, distance=Distance(ROUND_TRIP_S))
+
+
+def test_a_position_behind_a_hot_key_ends_and_does_not_stop_the_writer_of_another_key() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        async with queue_of_writers(cluster) as other:
+            position = asyncio.create_task(seconds_of(cluster, other.position()))
+            waits = []
+            while not position.done():
+                waits.append(await seconds_of(cluster, other.put("zz", "")))
+        assert max(waits) / ROUND_TRIP_S < 10, "one transaction, and the position itself"
+        assert position.result() / ROUND_TRIP_S < 2 * CALLERS + 15, "one pass through the queue"
 
     run(scenario, zones=3, distance=Distance(ROUND_TRIP_S))
 

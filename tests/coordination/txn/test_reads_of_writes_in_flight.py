@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka.clock import SystemWallClock
+from ostraka._util.clock import SystemWallClock
 from ostraka.txn import Count, Delete, Get, Put, Range, Txn, exists, held, value, version
 from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
@@ -129,7 +129,9 @@ async def cross(cluster: Cluster, write: str, state: str, own) -> None:
     withholder = own["withholder"]
     rule = withholder.withhold("resolve", KEY.encode()) if state == "committed" else withholder.withhold("commit", b"a")
     writing = client.process.start(send(client, own))
-    await cluster.until(lambda: rule.held and (state != "committed" or writing.done()), 1.0)
+    # A fenced write waits for the resolve, which assigns its revision.
+    is_acknowledged = state == "committed" and not write.startswith("fenced")
+    await cluster.until(lambda: rule.held and (writing.done() or not is_acknowledged), 1.0)
     await cluster.sleep(STALENESS_S)
 
     for options in ({"revision": revision}, {"revision": position}, {"at": at}):

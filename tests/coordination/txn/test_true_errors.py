@@ -101,8 +101,9 @@ def test_a_purchase_does_not_combine_an_old_stock_with_a_new_compare(prepare) ->
             opening = asyncio.ensure_future(restock_and_open())
             await cluster.sleep(0.2)
             released.set()
-            assert not (await buying).succeeded
+            has_bought = (await buying).succeeded  # With the old stock and the new compare, it raises OutOfBounds.
             await opening
+        assert (await shop.get("stock")).value == (b"4" if has_bought else b"5")
         await nothing_is_left(cluster)
 
     run(scenario)

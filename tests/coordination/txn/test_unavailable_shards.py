@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from ostraka.backup import source
+from ostraka.backup import _source as source
 from ostraka.errors import DeadlineExceeded, OstrakaError
 from ostraka.txn import Get, Put, Range
 from ostraka_server.config import Placement

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from ostraka.backup import source
+from ostraka.backup import _source as source
 from ostraka.txn import Increment, Put
 from ostraka_server.coordination.txn.attempt import AttemptRun
 from ostraka_server.gateway.routing import SYSTEM_GROUP

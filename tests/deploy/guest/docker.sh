@@ -27,7 +27,8 @@ services:
     healthcheck: {interval: 30s, timeout: 120s, start_period: 300s, start_interval: 20s}
 YAML
   compose down --volumes
-  compose up --no-build --pull never --wait n1
+  compose up --no-build --pull never --detach n1
+  in_node ostraka init
   in_node ostraka put greeting hello
 }
 

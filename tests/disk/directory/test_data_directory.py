@@ -10,7 +10,12 @@ from random import Random
 
 import pytest
 
-from ostraka_server.disk.directory.data_directory import DataDirectory, DirectoryRefused, cluster_id
+from ostraka_server.disk.directory.data_directory import (
+    DataDirectory,
+    DirectoryInaccessible,
+    DirectoryRefused,
+    cluster_id,
+)
 from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
 
 GROUPS = (0, 1)
@@ -67,7 +72,7 @@ def test_recorded_announcement_survives_a_reopen(tmp_path: Path) -> None:
 
 def test_directory_is_locked_by_one_process_at_a_time(tmp_path: Path) -> None:
     directory = opened(tmp_path)
-    with pytest.raises(DirectoryRefused, match="in use by another process"):
+    with pytest.raises(DirectoryInaccessible, match="in use by another process"):
         opened(tmp_path)
     directory.close()
     opened(tmp_path).close()
@@ -90,7 +95,7 @@ def test_directory_of_another_node_is_rejected_and_names_its_owner(tmp_path: Pat
 
 def test_directory_with_unrelated_files_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("chapter 1")
-    with pytest.raises(DirectoryRefused, match=r"thesis\.tex"):
+    with pytest.raises(DirectoryInaccessible, match=r"thesis\.tex"):
         opened(tmp_path)
     assert sorted(each.name for each in tmp_path.iterdir()) == ["LOCK", "thesis.tex"]
 
@@ -99,7 +104,9 @@ def test_members_directory_without_its_identity_is_rejected(tmp_path: Path) -> N
     formatted(tmp_path)
     (tmp_path / "log").mkdir()
     (tmp_path / "identity.json").unlink()
-    with pytest.raises(DirectoryRefused, match=r"no identity\.json.*`ostraka node replace NAME`.*`ostraka recover`"):
+    with pytest.raises(
+        DirectoryInaccessible, match=r"no identity\.json.*`ostraka node replace NAME`.*`ostraka recover`"
+    ):
         opened(tmp_path)
 
 
@@ -158,13 +165,12 @@ def test_crash_while_recording_keeps_the_previous_state(
 ) -> None:
     directory = opened(tmp_path)
     before = directory.announcement
-    target, name = (Path, "rename") if step == "rename" else (os, step)
 
     def crash(*args: object, **kwargs: object) -> None:
         raise Crash
 
     with monkeypatch.context() as patched:
-        patched.setattr(target, name, crash)
+        patched.setattr(os, step, crash)
         with pytest.raises(Crash):
             directory.record(started(before.identity))
     assert directory.announcement == before, "a state that is not durable must not be announced"
@@ -177,7 +183,6 @@ def test_crash_while_recording_keeps_the_previous_state(
 
 @pytest.mark.parametrize("step", ["fsync", "rename"])
 def test_formatting_can_be_repeated_after_a_crash(tmp_path: Path, step: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    target, name = (Path, "rename") if step == "rename" else (os, step)
     path = tmp_path / "data"
     path.mkdir()
 
@@ -185,7 +190,7 @@ def test_formatting_can_be_repeated_after_a_crash(tmp_path: Path, step: str, mon
         raise Crash
 
     with monkeypatch.context() as patched:
-        patched.setattr(target, name, crash)
+        patched.setattr(os, step, crash)
         with pytest.raises(Crash):
             opened(path)
     assert formatted(path).stage is FormationStage.FORMATTED
@@ -196,18 +201,18 @@ def test_record_syncs_the_file_then_renames_it_then_syncs_the_directory(
 ) -> None:
     directory = opened(tmp_path)
     done: list[str] = []
-    fsync, rename = os.fsync, Path.rename
+    fsync, rename = os.fsync, os.rename
 
     def synced(descriptor: int) -> None:
         done.append(f"sync {Path(os.readlink(f'/proc/self/fd/{descriptor}')).name}")
         fsync(descriptor)
 
-    def renamed(path: Path, target: Path) -> Path:
-        done.append(f"rename {path.name}")
-        return rename(path, target)
+    def renamed(old: str, new: str, **directories: int) -> None:
+        done.append(f"rename {old}")
+        rename(old, new, **directories)
 
     monkeypatch.setattr(os, "fsync", synced)
-    monkeypatch.setattr(Path, "rename", renamed)
+    monkeypatch.setattr(os, "rename", renamed)
     directory.record(started(directory.announcement.identity))
     directory.close()
     assert done == ["sync identity.json.new", "rename identity.json.new", f"sync {tmp_path.name}"]
@@ -249,5 +254,5 @@ def test_entries_of_a_volume_do_not_excuse_other_files(tmp_path: Path, file: str
     (tmp_path / "lost+found").mkdir()
     (tmp_path / file).parent.mkdir(exist_ok=True)
     (tmp_path / file).touch()
-    with pytest.raises(DirectoryRefused, match=f"contains {named} but no identity.json"):
+    with pytest.raises(DirectoryInaccessible, match=f"contains {named} but no identity.json"):
         opened(tmp_path)

@@ -11,7 +11,7 @@ from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka_server.calls import errors
 from ostraka_server.commands.growth import Growth
-from ostraka_server.disk.directory.disk_reserve import CHECK_INTERVAL_S, DiskReserve, free_bytes
+from ostraka_server.disk.directory.disk_reserve import CHECK_INTERVAL_S, DiskReserve, FreeSpace, free_bytes
 from ostraka_server.gateway.executor import Shortage
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.node.base import reason
@@ -38,15 +38,15 @@ class Disk:
         self.free = free
         self.queries = 0
 
-    def free_bytes(self) -> int:
+    def free_space(self) -> FreeSpace:
         self.queries += 1
         if self.free is None:
             raise OSError("no answer")
-        return self.free
+        return FreeSpace(self.free)
 
 
 def reserve_on(disk: Disk, clock: VirtualClock) -> DiskReserve:
-    return DiskReserve(Path("/data/n1"), 1000, Inline(), clock, disk.free_bytes)
+    return DiskReserve(Path("/data/n1"), 1000, Inline(), clock, disk.free_space)
 
 
 @virtual_time

@@ -8,6 +8,7 @@ import pytest
 
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
 from ostraka_server.disk.directory.rollback_guard import FILE, RollbackGuard, load, save
+from ostraka_server.disk.held_directory import HeldDirectory
 from ostraka_server.paxos.formation import PeerRejected
 
 
@@ -46,7 +47,7 @@ def test_peer_learns_of_new_batches_only_after_reporting_what_it_saw_before() ->
 
 def test_seen_sequences_survive_a_restart(tmp_path: Path) -> None:
     assert load(tmp_path) == {}
-    save(tmp_path, {"n2": 9, "n3": 1})
+    save(HeldDirectory(tmp_path), {"n2": 9, "n3": 1})
     assert load(tmp_path) == {"n2": 9, "n3": 1}
 
 

@@ -157,6 +157,9 @@ class MemoryDirectory:
         self._durable = dict(self._seen)
         self._unsynced.clear()
 
+    def is_lost(self, name: str) -> bool:
+        return False
+
     def after_power_loss(self, random: Random) -> dict[str, bytes]:
         """Return one possible content of each file after a crash, by name, without changing anything."""
         names = self._names_after_power_loss(random)

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka_server.disk.log import AcceptorLog, EntryDamaged, LogConfig, LogFailed, LogRefused, RecoveredGroup
+from ostraka_server.disk.log import (
+    AcceptorLog,
+    EntryDamaged,
+    LogConfig,
+    LogFailed,
+    LogMissing,
+    LogRefused,
+    RecoveredGroup,
+)
 from ostraka_server.disk.log.format import MAX_GROUPS, MAX_RECORDS
 from ostraka_server.values import Entry
 from tests.disk.log.memory import MemoryDirectory
@@ -268,7 +276,7 @@ def test_another_format_is_rejected_and_names_its_version(monkeypatch: pytest.Mo
 
 def test_log_that_must_exist_is_not_recreated() -> None:
     directory = MemoryDirectory()
-    with pytest.raises(LogRefused, match="must not rejoin the cluster"):
+    with pytest.raises(LogMissing, match="must not rejoin the cluster"):
         AcceptorLog.open(directory, OWNER, SMALL, must_exist=True)
     assert directory.list() == []
     reopen(directory).close()

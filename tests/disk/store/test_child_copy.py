@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from ostraka_server.disk.held_directory import HeldDirectory
 from ostraka_server.disk.store import (
     ChildCopy,
     FileFactory,
@@ -198,7 +199,8 @@ def test_a_failure_abandons_the_copy_and_spares_the_parent(split, monkeypatch, f
     elif fault == "full in the copy":
         split.copy._store._writer.execute("PRAGMA max_page_count = 1")
     elif fault == "damaged flush":
-        FileImage(split.files()[0]).write(12, b"damage")
+        file = split.files()[0]
+        FileImage(HeldDirectory(file.parent), file.name).write(12, b"damage")
     else:
         monkeypatch.setattr(child_copy, "FLUSH_KEYS_MAX", 1)
 

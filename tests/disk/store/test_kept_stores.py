@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.cli.formats.records import record_of
-from ostraka.cli.manual import Manual
+from ostraka._cli.formats.records import record_of
+from ostraka._cli.manual import Manual
 from ostraka_server.disk.store import FileFactory, Store
 from ostraka_server.disk.store.export import records
 from ostraka_server.disk.store.layout import Thresholds

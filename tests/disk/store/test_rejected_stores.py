@@ -54,7 +54,7 @@ def test_store_of_another_owner_is_rejected(path: Path, owner: Owner, message: s
     [
         (
             "UPDATE meta SET value = '2' WHERE name = 'format'",
-            "store format 2; .* 4, 9, 10, 11, 12, 13, 14, 15, 16: install a release",
+            "store format 2; .* 4, 9, 10, 11, 12, 13, 14, 15, 16, 17: install a release",
         ),
         (
             "UPDATE meta SET value = '99' WHERE name = 'format'",
@@ -88,9 +88,12 @@ def test_damaged_image_is_rejected() -> None:
 
 def test_missing_directory_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "missing" / "s.sqlite"
-    with pytest.raises(StoreError, match="unable to open database file") as caught:
-        Store.open(FileFactory(path), OWNER)
-    assert str(path) in str(caught.value)
+    path.parent.mkdir()
+    factory = FileFactory(path)
+    path.parent.rmdir()
+    with pytest.raises(StoreError, match="was deleted or moved") as caught:
+        Store.open(factory, OWNER)
+    assert str(path.parent) in str(caught.value)
 
 
 def test_empty_store_replaces_one_that_was_set_aside(path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Stores and snapshots pass between this code and each release, even if their page sizes differ."""
+"""Stores and snapshots pass between this code and the previous release, even if their page sizes differ."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ostraka_server.disk.store import FileFactory, Owner, Store, complete, copy_
 from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.values import Delta, MachineState, Row
 from tests.past_rows import PastRow
-from tests.upgrade.releases import BY_TIER, wheel
+from tests.upgrade.releases import PREVIOUS, wheel
 
 NEW, OLD = Owner("c", "new", 1), Owner("c", "old", 1)
 KEYS = [b"%04d" % number for number in range(1200)]
@@ -23,26 +23,19 @@ KEYS = [b"%04d" % number for number in range(1200)]
 RELEASE = """
 import sys
 from pathlib import Path
-from types import SimpleNamespace
-try:
-    from ostraka_server.disk import store as package
-    lease = (0,)
-except ImportError:  # Before 0.3, the package had another path, and rows had no lease.
-    from ostraka_server import store as package
-    lease = ()
 
-FileFactory, Owner, Store, complete, take = (
-    getattr(package, name) for name in ("FileFactory", "Owner", "Store", "complete", "take")
-)
+from ostraka_server.disk import store as package
+from ostraka_server.disk.store import FileFactory, Owner, Store, complete, take
+from ostraka_server.values import Delta, MachineState, Row
 
 assert ".whl" in package.__file__
+page_bytes = int(sys.argv[2])
 keys = [b"%04d" % number for number in range(1200)]
 new, old = Owner("c", "new", 1), Owner("c", "old", 1)
 
 def write(store, slot, values):
-    rows = {key: (key, value, 4, 4, 1, *lease) for key, value in values.items()}
-    state = getattr(package, "StoredState", None) or package.store.MachineState  # The releases name it differently.
-    store.write(SimpleNamespace(changes=rows, past=(), records={}, state=state(slot, 4, bytes(16))))
+    rows = {key: Row(key, value, 4, 4, 1) for key, value in values.items()}
+    store.write(Delta(rows, (), {}, MachineState(slot, 4, bytes(16))))
 
 def check_and_write(factory, owner):
     store = Store.open(factory, owner)
@@ -51,7 +44,7 @@ def check_and_write(factory, owner):
     store.close()
 
 # Install the snapshot that the new code took, in place of a store that this release created.
-receiver = FileFactory(Path("receiver.db"))
+receiver = FileFactory(Path("receiver.db"), page_bytes=page_bytes)
 Store.open(receiver, old).close()
 image = receiver.receive()
 image.write(0, Path("new.db.copy").read_bytes())
@@ -63,7 +56,7 @@ check_and_write(receiver, old)
 check_and_write(FileFactory(Path("new.db")), new)
 
 # Create a store and a snapshot for the new code.
-sender = FileFactory(Path("old.db"))
+sender = FileFactory(Path("old.db"), page_bytes=page_bytes)
 store = Store.open(sender, old)
 write(store, 5, {key: key * 250 for key in keys})
 print(take(sender).digest.hex())
@@ -87,8 +80,9 @@ def check_and_empty(factory: FileFactory, owner: Owner) -> None:
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("level", BY_TIER)
-def test_stores_and_snapshots_pass_in_both_directions(level: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("released_page_bytes", [4096, PAGE_BYTES])
+def test_stores_and_snapshots_pass_in_both_directions(released_page_bytes: int, tmp_path: Path) -> None:
+    """A node of the previous release may still have a store with the small pages of the first releases."""
     new, old, receiver, child = (FileFactory(tmp_path / f"{name}.db") for name in ("new", "old", "mine", "child"))
     with closing(Store.open(new, NEW)) as store:
         past = [PastRow(key, key * 32, 2, 2, 1, 0, 3) for key in KEYS]
@@ -96,8 +90,8 @@ def test_stores_and_snapshots_pass_in_both_directions(level: int, tmp_path: Path
         assert not store.trim(256)
         digest = take(new).digest
 
-    environment = {**os.environ, "PYTHONPATH": str(wheel(level).resolve())}
-    command = (sys.executable, "-c", RELEASE, digest.hex())
+    environment = {**os.environ, "PYTHONPATH": str(wheel(PREVIOUS).resolve())}
+    command = (sys.executable, "-c", RELEASE, digest.hex(), str(released_page_bytes))
     release = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert release.returncode == 0, release.stderr
 
@@ -112,7 +106,6 @@ def test_stores_and_snapshots_pass_in_both_directions(level: int, tmp_path: Path
     copy_for_child(old, OLD.group, image, OLD._replace(group=2))
     child.replace(image)
 
-    released_page_bytes = 4096 if level < 10 else 8192
     assert [page_bytes(each) for each in (new, old, receiver, child)] == [PAGE_BYTES, *[released_page_bytes] * 3]
     check_and_empty(new, NEW)
     check_and_empty(FileFactory(tmp_path / "receiver.db"), OLD)

@@ -13,7 +13,7 @@ import pytest
 from ostraka_server.disk.store import ConnectionFactory, FileFactory, MemoryFactory, Owner, Store, StoreError
 from ostraka_server.disk.store import factory as factory_module
 from ostraka_server.disk.store.statements import ROWS_MAX
-from ostraka_server.values import Delta, MachineState, Row
+from ostraka_server.values import Delta, KeyFilter, MachineState, Row
 
 OWNER = Owner(cluster="18446744073709551615", node="n1", group=1)
 DIGEST = bytes(range(16))
@@ -250,3 +250,15 @@ def test_write_does_not_release_the_file_locks_of_sqlite(tmp_path: Path) -> None
     taken = subprocess.run([sys.executable, "-c", lock, f"{path}-shm"], capture_output=True, text=True)
     assert "BlockingIOError" in taken.stderr
     store.close()
+
+
+@pytest.mark.parametrize(
+    "key_filter", [KeyFilter(b"/c", 0, b""), KeyFilter(b"\xff", 2, b"5"), KeyFilter(b"\0", 9, b"0")]
+)
+def test_a_scan_selects_the_same_keys_as_its_filter(store: Store, key_filter: KeyFilter) -> None:
+    stored = sorted(
+        [b"\0", b"c", b"/c", b"a/c", b"a/c/", b"a/4", b"a/5", b"a/50", b"a/\xff", b"a/\0\xff", b"long/key/9"]
+    )
+    store.write(delta(1, *map(row, stored)))
+    with store.scan(b"", None, values=False, key_filter=key_filter) as rows:
+        assert [each.key for each in chain(*rows)] == key_filter.select(stored)

@@ -7,6 +7,7 @@ began.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -16,17 +17,19 @@ CALLS = ("pwrite64", "pwritev", "fdatasync", "fsync", "write", "writev", "sendto
 SIZES = ("fallocate", "ftruncate")
 NAMES = ("openat", "mkdir", "rename", "unlink")
 """The calls that take a path. The equivalent calls in OTHERS are traced too, so that any use of them is noticed."""
-OTHERS = ("creat", "link", "linkat", "mkdirat", "open", "renameat", "renameat2", "rmdir", "truncate", "unlinkat")
+RELATIVE = {"mkdirat": "mkdir", "renameat": "rename", "unlinkat": "unlink"}
+"""The calls whose paths are relative to a descriptor. Each is reported as its counterpart, with absolute paths."""
+OTHERS = ("creat", "link", "linkat", "open", "renameat2", "rmdir", "truncate")
 STRING_BYTES_MAX = 8 << 20  # This exceeds the largest single write of a node.
 
 _LINE = re.compile(r"(?P<thread>\d+) +(?P<time>\d+\.\d+) (?P<rest>.*)")
 _ENTRY = re.compile(r"(?P<name>\w+)\(\d+<(?P<target>(?:->|[^>])*)>(?P<gone>\(deleted\))?(?P<arguments>.*)")
-_NAMING = re.compile(rf"(?P<name>{'|'.join((*NAMES, *OTHERS))})\((?P<arguments>.*)")
+_NAMING = re.compile(rf"(?P<name>{'|'.join((*NAMES, *RELATIVE, *OTHERS))})\((?P<arguments>.*)")
 _RESUMED = re.compile(r"<\.\.\. \w+ resumed>(?P<end>.*)")
 _RESULT = re.compile(r"= (?P<result>-?\d+)(?:<[^>]*>)?\D*$|= \?.*$")
 _HEX = re.compile(r"\\x([0-9a-f]{2})")
 _BUFFER = re.compile(r'(?:iov_base=|^, )"(?P<hex>[^"]*)"(?P<cut>\.\.\.)?')
-_PATH = re.compile(r'"([^"]*)"')
+_PATH = re.compile(r'(?:<(?P<directory>[^>]*)>, )?"(?P<name>[^"]*)"')
 _UNFINISHED = " <unfinished ...>"
 
 
@@ -55,7 +58,7 @@ def command(output: Path) -> list[str]:
 
     The process keeps its ID (-D), and a restarted process appends to the existing trace (-A).
     """
-    calls = f"trace={','.join((*CALLS, *SIZES, *NAMES, *OTHERS))}"
+    calls = f"trace={','.join((*CALLS, *SIZES, *NAMES, *RELATIVE, *OTHERS))}"
     return ["strace", "-A", "-D", "-f", "--seccomp-bpf", "-ttt", "-yy", "-xx", "-s", str(STRING_BYTES_MAX), "-e", calls,
             "-o", str(output)]  # fmt: skip
 
@@ -94,12 +97,17 @@ def _call(text: str, entered: int, returned: int, entered_at: float, returned_at
         return
     result, times = int(outcome["result"]), (entered, returned, entered_at, returned_at)
     if naming := _NAMING.match(text):
-        paths = tuple(_text(path) for path in _PATH.findall(naming["arguments"]))
-        yield Syscall(naming["name"], paths[0], b"", *times, result, paths, _options(naming["arguments"]))
+        paths = tuple(_path(*parts) for parts in _PATH.findall(naming["arguments"]))
+        name = RELATIVE.get(naming["name"], naming["name"])
+        yield Syscall(name, paths[0], b"", *times, result, paths, _options(naming["arguments"]))
     elif entry := _ENTRY.match(text):
         data = b"".join(_buffers(entry["arguments"]))[: max(result, 0)]
         target = _text(entry["target"]) + (entry["gone"] or "")
         yield Syscall(entry["name"], target, data, *times, result, options=_options(entry["arguments"]))
+
+
+def _path(directory: str, name: str) -> str:
+    return os.path.normpath(os.path.join(_text(directory), _text(name)))
 
 
 def _options(arguments: str) -> str:

@@ -8,9 +8,9 @@ from typing import cast
 
 import pytest
 
+from ostraka._protocol.values import DeleteResult, KeyValue, PutResult
 from ostraka.aio import Client
 from ostraka.checking import load_operations
-from ostraka.values import DeleteResult, KeyValue, PutResult
 from tests.e2e.checkers.history_check import prove
 from tests.e2e.workloads.load import Load
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka.values import Event, KeyValue
+from ostraka._protocol.values import Event, KeyValue
 from tests.e2e.checkers.watch_history import CommittedHistory, WriterResults
 
 FIRST, SECOND = KeyValue(b"k/1", b"x", 2, 2, 1), KeyValue(b"k/2", b"x", 2, 2, 1)

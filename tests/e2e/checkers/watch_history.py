@@ -8,7 +8,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from itertools import zip_longest
 
-from ostraka.values import Event
+from ostraka._protocol.values import Event
 
 READS_IN_FLIGHT = 50
 

@@ -16,7 +16,7 @@ import grpc
 import pytest
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
-from ostraka.cli.app import ostraka
+from ostraka._cli.app import ostraka
 from ostraka.testing import Cluster
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.methods import _ALTERNATIVES

@@ -48,7 +48,7 @@ def test_one_lock_object_excludes_the_loops_of_other_threads(client, make):
 
 
 def test_one_queue_object_delivers_each_job_once(client):
-    queue = client.queue("jobs")
+    queue = client.queue("jobs", backoff=None, max_deliveries=None)
 
     async def put_and_take(number):
         await client.transact(lambda tx: enqueue(tx, number))
@@ -71,7 +71,7 @@ def test_a_later_loop_acknowledges_a_job(client):
 
 
 def test_a_later_loop_releases_a_job(client):
-    queue = client.queue("released later", ttl=600)
+    queue = client.queue("released later", ttl=600, backoff=None, max_deliveries=None)
     asyncio.run(queue.put("job"))
     job = asyncio.run(queue.take(timeout=HANG_S))
     asyncio.run(job.release())
@@ -80,7 +80,9 @@ def test_a_later_loop_releases_a_job(client):
 
 @pytest.mark.parametrize("is_typed", [False, True])
 def test_only_the_loop_that_renews_a_job_finishes_it(client, is_typed):
-    queue = (client.typed(str) if is_typed else client).queue(f"elsewhere/{is_typed}", ttl=600)
+    queue = (client.typed(str) if is_typed else client).queue(
+        f"elsewhere/{is_typed}", ttl=600, backoff=None, max_deliveries=None
+    )
     asyncio.run(queue.put("job"))
 
     with running_loop() as there:

@@ -10,7 +10,7 @@ from contextlib import ExitStack, chdir, contextmanager, suppress
 
 import pytest
 
-from ostraka._calls.discovery import probe_of
+from ostraka._core.calls.discovery import probe_of
 from ostraka.aio import Client
 from tests.e2e.harness import configured, tool, until
 from tests.e2e.member import KILL_WITH_PARENT
@@ -99,7 +99,7 @@ def test_calls_and_watches_leave_a_frozen_or_killed_node(tmp_path):
     with ExitStack() as cleanup:
         cluster = cleanup.enter_context(configured(tmp_path))
         advertise_closed_ports(cluster, cleanup)
-        cluster.start()
+        cluster.form()
         for mode, faults in (("tcp", [signal.SIGSTOP]), ("http", [signal.SIGSTOP, signal.SIGKILL])):
             with haproxy(cluster, mode) as address:
                 asyncio.run(outlast(cluster, address, faults))

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.cli.process.signals import SUSPENDING
+from ostraka._cli.process.signals import SUSPENDING
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.harness import Cluster, until
 from tests.e2e.member import KILL_WITH_PARENT, environment
@@ -40,7 +40,7 @@ import asyncio, signal, sys
 for name in "{names}".split():
     delattr(signal, name)
 del sys.argv[0]
-from ostraka.cli import main
+from ostraka._cli import main
 main()
 """
 """Runs `ostraka` without some attributes of the `signal` module, to select the code for other platforms."""
@@ -186,6 +186,16 @@ def test_sigkill_of_the_wrapper_kills_the_process_tree(cluster: Cluster, kill: C
 
 
 @pytest.mark.long
+def test_the_job_of_a_frozen_wrapper_is_killed_without_it(cluster: Cluster) -> None:
+    with started(cluster, "lock", "--ttl", "2", "frozen", "--", *SLEEPS) as process:
+        pid = line(process)
+        process.send_signal(signal.SIGSTOP)
+        eventually(lambda: not runs(pid), "the job has ended")
+        process.send_signal(signal.SIGCONT)
+        _, errors, code = finish(process)
+    assert code == 4 and "was stopped" in errors
+
+
 def test_a_killed_supervisor_is_reported(cluster: Cluster) -> None:
     script = "trap 'kill -KILL $PPID' USR1; kill -USR1 $PPID; while :; do sleep 0.05; done"
     with started(cluster, "lock", "unsupervised", "--", "sh", "-c", script) as process:
@@ -235,7 +245,7 @@ def test_a_short_suspension_keeps_the_lock(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     "script",
     [
-        "{} env | grep -v -e ^OSTRAKA_LOCK_ -e ^_= | sort",
+        "{} env | grep -v -e ^OSTRAKA_LOCK_ -e ^OSTRAKA_FENCES= -e ^_= | sort",
         "GRPC_VERBOSITY=NONE LC_CTYPE=C {} env | grep -e ^GRPC -e ^LC_ | sort",
         "{} ls /proc/self/fd 7</dev/null <&-",
         "env --ignore-signal=HUP,CHLD,INT --block-signal=USR2 {} grep -E '^Sig(Blk|Ign)' /proc/self/status",

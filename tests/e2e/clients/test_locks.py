@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from ostraka._aio.locks.lock import Lock
 from ostraka.aio import Client
 from ostraka.errors import Fenced
-from ostraka.locks import Lock
 from tests.e2e.harness import Cluster, running, until
 from tests.e2e.member import KILL_WITH_PARENT, environment
 
@@ -99,7 +99,7 @@ def test_a_holder_that_was_suspended_past_its_timeout_is_fenced(cluster: Cluster
                 stopped.send_signal(signal.SIGCONT)
                 printed = await asyncio.to_thread(output, stopped, "\n")
                 logged = "lock 'door' was lost and is no longer renewed"
-                assert printed.replace(logged, "").split() == ["LockNotOwnedError", Fenced.__name__]
+                assert printed.replace(logged, "").split() == [Fenced.__name__] * 2
                 found = await client.get("room")
                 assert found is not None and found.value == b"theirs"
 

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture
 def queue(client, request):
-    return client.queue(request.node.name, ttl=LONG_TTL_S)
+    return client.queue(request.node.name, ttl=LONG_TTL_S, backoff=None, max_deliveries=None)
 
 
 def test_threads_acknowledge_every_job_once(client, queue):
@@ -63,7 +63,8 @@ def test_a_late_acknowledgement_is_rejected(client, queue):
 def test_closing_the_client_releases_its_job_without_hiding_the_exception_of_the_block(cluster, queue):
     queue.put("")
     other = Client(cluster.endpoints, timeout=HANG_S)
-    with pytest.raises(KeyError), other.queue(queue.name, ttl=LONG_TTL_S).take() as job:  # noqa: PT012
+    same_queue = other.queue(queue.name, ttl=LONG_TTL_S, backoff=None, max_deliveries=None)
+    with pytest.raises(KeyError), same_queue.take() as job:  # noqa: PT012
         other.close()
         raise KeyError
     with pytest.raises(ClientClosed):

@@ -1,12 +1,13 @@
 """`ostraka queue work` follows the configuration of the handler's module, and survives stuck threads."""
 
+import gc
 import socket
 import subprocess
 import sys
 
 import pytest
 
-from ostraka.cli.exits import Exit
+from ostraka._cli.exits import Exit
 from ostraka.testing import Cluster
 from tests.e2e.member import environment
 
@@ -60,6 +61,15 @@ def test_the_options_apply_to_the_client_of_the_module(cluster, client, work, el
     assert client.get("result").text == "7"
 
 
+def test_the_garbage_of_the_application_is_collected_as_usual(client, work, tmp_path):
+    source = (
+        "import gc\nlog = open('log', 'w')\n"
+        "def handle(job):\n    gc.collect()\n    log.write(str(gc.get_threshold()))\n"
+    )
+    work(source)
+    assert (tmp_path / "log").read_text() == str(gc.get_threshold())
+
+
 def test_the_variables_of_the_module_apply_to_the_worker(cluster, client, work, elsewhere):
     work(f"os.environ['OSTRAKA_ENDPOINTS'] = {cluster.endpoints!r}\nhandle = repr", endpoints=elsewhere)
     assert client.queue("jobs").jobs() == []
@@ -81,6 +91,11 @@ def test_a_client_of_another_cluster_is_reported(client, work, elsewhere):
 def test_the_queue_of_the_module_supplies_the_options_that_are_not_given(client, work):
     source = "jobs = ostraka.Client.from_env().typed(int).queue('jobs', backoff=(600, 600), max_deliveries=2)"
     assert "annotate its parameter" in work(source + "\nhandle = int", "--backoff", "0", "0")
+    assert [(job.state, job.attempts) for job in client.queue("jobs").jobs()] == [("failed", 2)]
+
+
+def test_the_queue_of_the_module_can_turn_the_backoff_off(client, work):
+    work("jobs = ostraka.Client.from_env().queue('jobs', backoff=None, max_deliveries=2)\nhandle = int")
     assert [(job.state, job.attempts) for job in client.queue("jobs").jobs()] == [("failed", 2)]
 
 
@@ -118,8 +133,8 @@ def test_decorated_and_typed_handlers_need_no_options(client, work, name):
 
 STUCK = """
 from concurrent.futures import ThreadPoolExecutor
-from ostraka.cli.work import runner
-from ostraka.recipes.queue import worker
+from ostraka._cli.work import runner
+from ostraka._aio.queue import worker
 worker.BLOCKED_S_MAX = runner.EXIT_S = 0.1
 executor = None
 

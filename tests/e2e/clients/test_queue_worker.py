@@ -14,8 +14,8 @@ import pytest
 import uvloop
 
 from ostraka import Client, JobLost
+from ostraka._aio.sigterm import on_sigterm
 from ostraka.errors import ClientClosed
-from ostraka.recipes.queue.worker_signals import on_sigterm
 from ostraka.txn import Enqueue, Increment
 from tests.client.internals import core_of
 from tests.e2e.clients.queue_fixtures import HANG_S, LONG_TTL_S, client, cluster  # noqa: F401
@@ -100,7 +100,7 @@ def test_stuck_threads_are_replaced_and_cannot_acknowledge_later(client, queue, 
             unblock.wait()
 
     queue.put("")
-    client.queue(queue.name, max_deliveries=1000).run(handler, time_limit=0.2, burst=True)
+    client.queue(queue.name, max_deliveries=1000, backoff=None).run(handler, time_limit=0.2, burst=True)
     assert ([job.lost for job in stuck], queue.jobs()) == ([True, True], [])
     with pytest.raises(JobLost, match="time limit"):
         stuck[0].ack(Increment("late"))
@@ -315,7 +315,7 @@ def handler(job):
         os.kill(os.getpid(), signal.SIGTERM)
     gevent.sleep(3600)
 
-queue = ostraka.Client.from_env().queue("greenlets", max_deliveries=1000)
+queue = ostraka.Client.from_env().queue("greenlets", backoff=None, max_deliveries=1000)
 queue.put("")
 queue.run(handler, time_limit=0.1)
 print([job.state for job in queue.jobs()])

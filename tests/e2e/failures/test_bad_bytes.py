@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._devcluster.ports import HOST
+from ostraka.testing._devcluster.ports import HOST
 from ostraka.v1.cluster_pb2 import Node
-from ostraka_server.levels import HIGHEST
+from ostraka_server.levels import HIGHEST, MINIMUM
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, encode, header, seal
 from ostraka_server.wire.replica_pb2 import Frame, GroupReplica, Hello, Identity
 from tests.e2e.harness import CLUSTER, Cluster
@@ -37,6 +37,7 @@ def _noise(count: int) -> Iterator[bytes]:
 def _hello(**fields: object) -> bytes:
     identity = Identity(node="n9", replicas=[GroupReplica(group=group, replica=9 + group) for group in (0, 1)])
     hello = Hello(format=1, cluster_name=CLUSTER, self=identity, client_address="x:1", replica_address="x:2")
+    hello.feature_level = HIGHEST
     hello.MergeFrom(Hello(**fields))  # type: ignore[arg-type]
     return encode(Frame(hello=hello))
 
@@ -52,11 +53,13 @@ REPLICA_BYTES = {
     "no frame within": (seal(b"\xff" * 40), "not a wire.Frame"),
     "no hello first": (encode(Frame(messages=[b"\xff" * 40])), "messages before a hello"),
     "a repeated replica ID": (_hello(self=Identity(replicas=[GroupReplica(replica=9)])), "one replica ID in each"),
-    "a stranger of an older release": (_hello(), "the release of node n9 is too old"),
+    "a stranger of an older release": (_hello(feature_level=MINIMUM - 1), "works only with nodes of"),
     "another cluster": (_hello(cluster_name="other"), "belongs to cluster 'other'"),
     "another version": (_hello(format=2), "wire format 2"),
     "an unknown stage": (_hello(stage=99), "cluster formation stage (99)"),
 }
+WITH_HELLO = list(REPLICA_BYTES)[5:]
+"""The cases whose sender looks like a node, and is therefore told why it was rejected."""
 
 
 async def _send(port: int, data: bytes, *, then_end: bool = False) -> bytes:
@@ -87,7 +90,8 @@ def test_an_invalid_replica_connection_is_rejected(cluster: Cluster, tmp_path: P
     async def rejected() -> None:
         async with undisturbed(cluster, tmp_path):
             before = victim.metric("ostraka_replica_connections_refused_total")
-            assert await _send(victim.node.replica_port, data) == b""
+            response = await _send(victim.node.replica_port, data)
+            assert why.encode() in response if name in WITH_HELLO else response == b""
             assert victim.metric("ostraka_replica_connections_refused_total") == before + 1
 
     asyncio.run(rejected())

@@ -9,9 +9,8 @@ from functools import partial
 import pytest
 
 from ostraka.errors import OstrakaError, Overloaded
-from ostraka_server.levels import Level
 from tests.e2e.harness import SHARD, configured, data_replica, until
-from tests.e2e.tools.file_systems import small_file_system
+from tests.e2e.tools.file_systems import mounted, small_file_system
 from tests.upgrade import releases
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -80,12 +79,13 @@ def test_an_overwritten_value_does_not_fill_a_followers_smaller_disk_before_an_u
     async def scenario(cluster):
         async with cluster.client(timeout=30.0) as client:
             await cluster.until_ready(client)
-            small, large, last = cluster
+            small, large, _ = cluster
             old_release.clear()
-            last.signal(signal.SIGTERM)
-            last.wait()
-            last.start()
-            await cluster.until_ready(client)
+            for member in cluster:
+                member.signal(signal.SIGTERM)
+                member.wait()
+                member.start()
+                await cluster.until_ready(client)
             await client.transfer_leader(SHARD, large.name)
 
             # Only the small node's requests keep its disk from overflowing, because a follower accepts every entry.
@@ -95,16 +95,57 @@ def test_an_overwritten_value_does_not_fill_a_followers_smaller_disk_before_an_u
 
             events = [each for each in await client.events() if each.kind == "history_discarded"]
             assert {node for each in events for node in each.nodes} == {small.name}
-            assert data_replica(await client.status(small.endpoint)).feature_level == Level.RELEASE_0_4
+            assert data_replica(await client.status(small.endpoint)).feature_level == releases.PREVIOUS
 
     async def has_space(member):
         return shutil.disk_usage(member.node.data).free > RESERVE + SEGMENT
 
-    old_release = {"n3": releases.install(releases.wheel(Level.RELEASE_0_4), tmp_path / "old")}
-    with configured(tmp_path, settings=SETTINGS, wrapper=lambda node: old_release.get(node.name, ())) as cluster:
+    old_release = list(releases.install(releases.wheel(releases.PREVIOUS), tmp_path / "old"))
+    with configured(tmp_path, settings=SETTINGS, wrapper=lambda node: tuple(old_release)) as cluster:
         shrink(next(iter(cluster)))
         cluster.start()
         asyncio.run(scenario(cluster))
+
+
+def test_a_log_on_a_full_volume_of_its_own_rejects_writes_until_space_is_freed(tmp_path):
+    async def scenario(cluster):
+        async def is_rejected():
+            try:
+                await client.put("key", "value")
+            except Overloaded as error:
+                return f"the disk of {log} has" in str(error)
+            return False
+
+        async with cluster.client(timeout=1.0) as client:
+            await cluster.until_ready(client)
+            await client.put("key", "value", timeout=30)
+            (log / ".other").write_bytes(bytes(shutil.disk_usage(log).free - SEGMENT))
+            await until(is_rejected, "the node rejects writes")
+            (log / ".other").unlink()
+            await client.put("key", "value", timeout=30)
+
+    with configured(tmp_path, size=1, settings=SETTINGS) as cluster:
+        (member,) = cluster
+        log = member.node.data / "log"
+        with small_file_system(log, 2 * DISK):
+            cluster.start()
+            asyncio.run(scenario(cluster))
+
+
+def test_a_new_node_starts_with_its_log_on_a_bind_mount(tmp_path):
+    async def scenario(cluster):
+        async with cluster.client(timeout=30) as client:
+            await cluster.until_ready(client)
+            await client.put("key", "value")
+
+    source = tmp_path / "host-log"
+    source.mkdir()
+    with configured(tmp_path, size=1, settings=SETTINGS) as cluster:
+        (member,) = cluster
+        with mounted(member.node.data / "log", "--bind", source):
+            cluster.start()
+            asyncio.run(scenario(cluster))
+    assert any(source.glob("*.segment"))
 
 
 def test_a_node_without_a_free_byte_stops_with_a_short_message(tmp_path, shrink):

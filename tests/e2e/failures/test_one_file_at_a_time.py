@@ -20,7 +20,7 @@ from tests.e2e.member import Member
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
-REFUSED = 4
+FAILED, REFUSED = 1, 4
 SETTINGS = "[log]\nretain_entries = 10\nsegment_bytes = 16777216\n[store]\nflush_interval_ms = 50\n"
 """The log is truncated early, so that it cannot rebuild a store."""
 ROUND = 25
@@ -128,7 +128,8 @@ def test_the_node_recovers_or_names_the_problem(
             asyncio.run(recover())
         else:
             asyncio.run(until(has_ended, "n3 rejects its directory"))
-            assert scene.node.wait() == REFUSED, scene.node.log_tail()
+            code = FAILED if how == "lost" else REFUSED  # A missing file may be on a volume that is mounted late.
+            assert scene.node.wait() == code, scene.node.log_tail()
             assert error in scene.node.log_text().splitlines()[-1]
     except AssertionError as failure:
         failure.add_note(scene.node.log_tail())

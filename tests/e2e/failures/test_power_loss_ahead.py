@@ -90,7 +90,7 @@ class Rig:
     """A cluster of the previous release whose nodes run today's code for a while, and a writer."""
 
     def __init__(self, tmp_path):
-        self.released = releases.install(releases.wheel(releases.RELEASED[-1]), tmp_path / "released")
+        self.released = releases.install(releases.wheel(releases.PREVIOUS), tmp_path / "released")
         self.is_current = False
         self.acknowledged = set()
         self._numbers = count()

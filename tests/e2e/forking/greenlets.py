@@ -13,7 +13,7 @@ import gevent
 import gevent.event
 
 from ostraka import Client
-from ostraka._calls.writer import Writer
+from ostraka._core.calls.writer import Writer
 from tests.e2e.forking.forks import PREFIX, client, in_child, raises
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka._devcluster.ports import HOST
+from ostraka.testing._devcluster.ports import HOST
 from tests.e2e.harness import Cluster
 
 HARMFUL = "<img src=x onerror=document.title='broken'>\n\x1b[31m"

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from ostraka import Client, PermissionDenied, Unauthenticated
-from ostraka._devcluster.ports import HOST
-from ostraka._shared import tokens
+from ostraka._protocol import tokens
+from ostraka.testing._devcluster.ports import HOST
 from tests.certificates import create_certs
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.harness import Cluster, configured, tool
@@ -48,21 +48,6 @@ with Client(endpoints.split(","), ca=ca, cert=cert, key=key, timeout=60) as clie
             denied()
         except OstrakaError as error:
             print(type(error).__name__, error)
-"""
-OLD_DENIALS = """
-import asyncio, sys
-import ostraka
-from ostraka.aio import Client
-
-wheel, endpoints, ca, cert, key = sys.argv[1:]
-assert ostraka.__file__.startswith(wheel)
-
-async def main():
-    async with Client(endpoints.split(","), ca=ca, cert=cert, key=key, timeout=60) as client:
-        results = await asyncio.gather(client.put("shop/b", "1"), client.put("bank/a", "1"), return_exceptions=True)
-        print(*(type(each).__name__ for each in results))
-
-asyncio.run(main())
 """
 
 
@@ -150,26 +135,15 @@ def new_token(secured: Secured, user: str) -> str:
         return admin.access.create_token(user).token
 
 
-def test_the_sdk_of_feature_level_9_works_with_a_certificate_and_one_prefix(secured: Secured) -> None:
-    wheel, endpoints = str(releases.wheel(9)), ",".join(secured.cluster.endpoints)
+def test_the_previous_sdk_works_with_a_certificate_and_one_prefix(secured: Secured) -> None:
+    wheel, endpoints = str(releases.wheel(releases.PREVIOUS)), ",".join(secured.cluster.endpoints)
     python = ("env", f"PYTHONPATH={wheel}", sys.executable, "-c", OLD_PROGRAM)
     values, denied_get, denied_put = output(*python, wheel, endpoints, *secured.files("shop")).splitlines()
     assert values == "[b'2', b'2']"
-    assert all(word in denied_get for word in ("ServerFault", "shop", "read", "bank/a"))
-    assert all(word in denied_put for word in ("ServerFault", "shop", "write", "bank/a"))
+    assert all(word in denied_get for word in ("PermissionDenied", "shop", "read", "bank/a"))
+    assert all(word in denied_put for word in ("PermissionDenied", "shop", "write", "bank/a"))
     with secured.client("admin") as admin:
         assert (found := admin.get("bank/a")) and found.value == b"100"
-
-
-@pytest.mark.parametrize(
-    ("certificate", "results"), [("shop", ["PutResult", "ServerFault"]), ("nobody", ["ServerFault", "ServerFault"])]
-)
-def test_the_sdk_of_feature_level_9_reports_a_denied_write_as_a_permanent_error(
-    secured: Secured, certificate: str, results: list[str]
-) -> None:
-    wheel, endpoints = str(releases.wheel(9)), ",".join(secured.cluster.endpoints)
-    python = ("env", f"PYTHONPATH={wheel}", sys.executable, "-c", OLD_DENIALS)
-    assert output(*python, wheel, endpoints, *secured.files(certificate)).split() == results
 
 
 @pytest.mark.parametrize("certificate", ["named-like-n1", "n1"])

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from bench.backup import TTL_S, contents, fill
 from ostraka.errors import Compacted
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.harness import Cluster, running
+from tests.e2e.operations.backup_contents import TTL_S, contents, fill
 from tests.repo.sources import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]

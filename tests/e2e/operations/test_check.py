@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from ostraka.cli.exits import Exit
+from ostraka._cli.exits import Exit
 from ostraka_server.values import Row
 from tests import stored_rows
 from tests.e2e.commands import OSTRAKA, run

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import pytest
 
-from ostraka._devcluster.plan import Node
 from ostraka.errors import OstrakaError
+from ostraka.testing._devcluster.plan import Node
 from tests.certificates import EXPIRED, create_certs
 from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import Cluster, configured, until

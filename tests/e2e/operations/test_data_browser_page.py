@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import subprocess
 from base64 import b64encode
-from contextlib import closing
+from contextlib import ExitStack, closing
 from datetime import datetime
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -20,10 +21,10 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.wait import WebDriverWait
 
-from ostraka import Client
-from ostraka._devcluster.ports import HOST
+from ostraka import Client, aio
+from ostraka.testing._devcluster.ports import HOST
 from tests.e2e.foreground import in_foreground
-from tests.e2e.harness import tool
+from tests.e2e.harness import tool, until
 from tests.e2e.member import environment
 from tests.e2e.tools.browser import browser
 
@@ -68,6 +69,16 @@ class Viewer:
         self.tabs_to(label)
         self.types(Keys.ENTER)
 
+    def searches(self, text):
+        field = self.window.find_element(By.ID, "name")
+        field.clear()
+        field.send_keys(text, Keys.ENTER)
+
+    def column(self, section, number):
+        """Return the texts in one column of the table of a section."""
+        cells = "return [...document.querySelectorAll(arguments[0])].map((cell) => cell.textContent.trim())"
+        return self.window.execute_script(cells, f"[data-key={section}] td:nth-child({number})")
+
     def pastes(self):
         """Return the text in the clipboard."""
         listen = "document.onpaste = (it) => { window.pasted = it.clipboardData.getData('text'); return false; }"
@@ -75,12 +86,13 @@ class Viewer:
         self.window.find_element(By.ID, "name").send_keys(Keys.CONTROL, "v")
         return self.window.execute_script("return pasted")
 
-    def runs_copied_command(self):
+    def runs_copied_command(self, code=0, directory=None):
         field = self.window.find_element(By.ID, "name")
         field.clear()
         field.send_keys(Keys.CONTROL, "v")
         path = f"{Path(tool('ostraka')).parent}:{os.environ['PATH']}"
-        subprocess.run(["bash", "-c", field.get_property("value")], env={**environment(), "PATH": path}, check=True)
+        command = ["bash", "-c", field.get_property("value")]
+        assert subprocess.run(command, env={**environment(), "PATH": path}, cwd=directory).returncode == code
 
 
 @pytest.fixture(scope="module")
@@ -247,6 +259,171 @@ def test_a_failed_job_is_shown_and_retried_by_its_command(viewer, client):
         viewer.sees("second", "pre")
 
 
+def test_a_queue_lists_its_jobs_in_pages_and_a_failed_job_has_its_value_attempts_and_error(viewer, client):
+    queue = client.queue("reports")
+    queue.put_many([json.dumps({"month": number}) for number in range(1, 31)])
+    queue.put("later", delay=3600)
+    queue.take().fail("KeyError: 'total'")
+
+    with queue.take():
+        viewer.open("data#queue=reports")
+        viewer.sees("KeyError")
+        listed = {state: viewer.column(state, 1) for state in ("running", "failed", "ready", "delayed")}
+        assert listed == {"running": ["2"], "failed": ["1"], "ready": list(map(str, range(3, 23))), "delayed": ["31"]}
+        viewer.chooses("Next page")
+        viewer.sees("Previous page", "[data-key=ready]")
+        assert viewer.column("ready", 1) == list(map(str, range(23, 31)))
+
+        viewer.chooses("31")
+        viewer.sees("later", "pre")
+        viewer.open("data#queue=reports")
+        viewer.sees("KeyError")
+        viewer.chooses("1")
+        viewer.sees('"month": 1', "[data-key=content]")
+        viewer.sees("KeyError: 'total'", "[data-key=error]")
+        assert viewer.text("#totals").split("\n")[:4] == ["State", "failed", "Attempts", "1"]
+
+
+@pytest.mark.parametrize("label", ["put", "del"])
+def test_a_copied_command_fails_if_the_key_has_changed(viewer, client, cluster, tmp_path, label):
+    (tmp_path / "FILE").write_text("mine")
+    client.put("contested", "old", ttl=3600)
+    viewer.open("data#key=contested")
+    viewer.sees("old", "pre")
+    viewer.chooses(f"Copy ostraka --endpoints {cluster['endpoints'][0]} {label} --if-revision")
+    client.put("contested", "theirs")
+    viewer.runs_copied_command(code=8, directory=tmp_path)
+    assert client.get("contested").text == "theirs"
+
+
+def test_wide_spaces_and_joiners_are_text_but_overrides_are_escaped(viewer, client):
+    ordinary = "a\u3000b\u200cc \U0001f468\u200d\U0001f469\u200d\U0001f467"
+    client.put(f"text/{ordinary}\u202e", json.dumps(f"{ordinary}\u202e"))
+    viewer.open("data#prefix=text/")
+    viewer.sees(ordinary + r"\xe2\x80\xae", "tbody")
+    viewer.chooses("a\u3000")
+    viewer.sees(ordinary + r"\u202e", "pre")
+    with client.lock(ordinary):
+        viewer.open("")
+        viewer.sees(ordinary, "#locks")
+
+
+def test_a_search_stays_in_the_open_folder(viewer, client):
+    client.put_many({"users/17": "", "users/170": "", "users/2": ""})
+    viewer.open("data#prefix=users/")
+    viewer.sees("In users/", "#scope")
+    assert viewer.window.find_element(By.ID, "summary").size["height"] == 0
+    for typed, found in (("17", ["17", "170"]), ("users/2", ["2"])):
+        viewer.searches(typed)
+        viewer.sees(f"users/{found[0]}", "[data-key=title]")
+        assert viewer.column("entries", 1) == found
+
+    colors = "return [getComputedStyle(byId('name'), '::placeholder').color, getComputedStyle(byId('scope')).color]"
+    placeholder, label = viewer.window.execute_script(colors)
+    assert placeholder == label
+
+
+def test_back_and_reload_keep_the_position_and_a_list_has_a_previous_page(viewer, client):
+    client.put_many({f"pages/{number:03}": "" for number in range(160)})
+    viewer.open("data#prefix=pages/")
+    for first in ("000", "050"):
+        viewer.sees(first, "tbody")
+        viewer.chooses("Next page")
+    viewer.sees("100", "tbody")
+    viewer.tabs_to("130")
+    position = "return [scrollY, document.activeElement.textContent]"
+    before = viewer.window.execute_script(position)
+    assert before[0] > 0
+
+    viewer.types(Keys.ENTER)
+    viewer.sees("The value is empty.")
+    for step in (viewer.window.back, viewer.window.refresh):
+        step()
+        viewer.sees("149", "[data-key=entries]")
+        assert viewer.window.execute_script(position) == before
+
+    viewer.chooses("Previous page")
+    viewer.sees("050", "tbody")
+    viewer.chooses("Previous page")
+    viewer.sees("000", "tbody")
+
+
+@pytest.mark.parametrize(
+    ("kind", "holders", "waiters"),
+    [
+        ("lock", "ada", "bo cy di"),
+        ("election", "ada", "bo cy di"),
+        ("semaphore", "ada bo", "cy di"),
+        ("read-write lock", "ada bo", "cy di"),
+    ],
+)
+def test_the_holders_and_the_waiters_are_shown_in_order(viewer, cluster, kind, holders, waiters):
+    name = f"{kind}/{MARKUP}"
+
+    async def contend(client, label):
+        rwlock = client.rwlock(name, label=label)
+        contenders = {
+            "lock": lambda: client.lock(name, label=label),
+            "election": lambda: client.election(name, value="secret", label=label),
+            "semaphore": lambda: client.semaphore(name, 2, label=label),
+            "read-write lock": rwlock.write if label == "cy" else rwlock.read,
+        }
+        async with contenders[kind]():
+            await asyncio.Event().wait()
+
+    def labels(section):
+        return " ".join(text.split()[1] for text in viewer.column(section, 2))
+
+    async def scenario():
+        async def has_arrived():
+            return sum(info.HasField("holder") + info.waiter_count for info in await client.locks()) == len(tasks)
+
+        async def is_in_line():
+            return kind in ("lock", "election") or await client.count(prefix="_recipes/") - keys == len(tasks) + 1
+
+        async with aio.Client(cluster["endpoints"], timeout=TIMEOUT_S) as client, asyncio.TaskGroup() as group:
+            keys = await client.count(prefix="_recipes/")
+            tasks = []
+            for label in ("ada", "bo", "cy", "di"):
+                tasks.append(group.create_task(contend(client, label)))
+                await until(has_arrived, f"{label} has arrived")
+                await until(is_in_line, f"{label} is in the line")
+            await asyncio.to_thread(investigate)
+            for task in tasks:
+                task.cancel()
+
+    def investigate():
+        viewer.open("")
+        viewer.chooses("Locks")
+        viewer.sees(name, "tbody")
+        assert viewer.column("locks", 2) == [kind]
+        viewer.chooses(name)
+        viewer.sees("Waiters")
+        assert (labels("holders"), labels("waiters")) == (holders, waiters)
+        assert all(time.endswith(" s") for time in viewer.column("waiters", 3))
+        assert "secret" not in viewer.text()
+
+    asyncio.run(scenario())
+
+
+def test_each_of_many_locks_is_found_by_paging_or_by_a_part_of_its_name(viewer, client):
+    with ExitStack() as held:
+        for number in range(60):
+            held.enter_context(client.lock(f"orders/{number:02}"))
+        viewer.open("locks")
+        viewer.sees("orders/49")
+        viewer.chooses("Next page")
+        viewer.sees("orders/59")
+        viewer.searches("/17")
+        viewer.sees("Names that contain /17")
+        assert viewer.column("locks", 1) == ["orders/17"]
+
+        viewer.chooses("Status")
+        viewer.sees("60 held")
+        viewer.chooses("orders/00")
+        viewer.sees(f":{os.getpid()}", "[data-key=holders]")
+
+
 def test_with_access_control_a_user_sees_only_its_own_data(viewer, client):
     client.put("shop/cart", "tea")
     client.put("payroll/ann", "secret")
@@ -276,6 +453,15 @@ def test_with_access_control_a_user_sees_only_its_own_data(viewer, client):
         ):
             viewer.window.get(f"http://{viewer.address}/data#{place}")
             viewer.sees(text)
+
+        assert "shop/cart" in viewer.window.title
+        viewer.chooses("Forget the token")
+        viewer.sees("Enter a token")
+        assert viewer.window.title == "Ostraka"
+        viewer.types("x" * 40, Keys.ENTER)
+        viewer.sees("The token was not accepted")
+        viewer.types(token, Keys.ENTER)
+        viewer.sees("tea")
 
         client.access.remove_user("shop")
         viewer.sees("has been revoked")
@@ -313,7 +499,7 @@ def proxy(viewer):
         server.shutdown()
 
 
-def test_both_pages_work_under_a_proxys_path_and_an_outage_is_shown(viewer, client, proxy):
+def test_all_pages_work_under_a_proxys_path_and_an_outage_is_shown(viewer, client, proxy):
     client.put("proxied", "")
     viewer.open("ostraka/", f"{HOST}:{proxy.server_port}")
     viewer.sees("Healthy")
@@ -324,6 +510,8 @@ def test_both_pages_work_under_a_proxys_path_and_an_outage_is_shown(viewer, clie
     viewer.sees("The data below is outdated")
     proxy.is_down = False
     viewer.sees("proxied", "body:not(.outdated)")
+    viewer.chooses("Locks")
+    viewer.sees("All locks")
     viewer.chooses("Status")
     viewer.sees("Healthy")
 

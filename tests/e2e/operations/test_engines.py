@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from ostraka import PermissionDenied, Unauthenticated
+from ostraka._transport.tls import Tls, client_contexts
 from ostraka.aio import Client
-from ostraka.tls import Tls, client_contexts
 from tests.certificates import create_certs
 from tests.e2e.harness import configured
 from tests.e2e.member import Member

@@ -6,11 +6,12 @@ import sys
 
 import pytest
 
-from ostraka._devcluster.ports import reserved
+from ostraka.testing._devcluster.ports import reserved
 from tests.e2e.commands import run
 
 PROGRAM = """
-import errno, os, sqlite3, sys
+import contextlib, errno, os, sqlite3, sys, threading
+import ostraka
 from ostraka_server import __main__ as node, file_system
 from ostraka_server.config import Config
 
@@ -22,11 +23,19 @@ def fail(*arguments, **options):
         raise error
     raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
+def init():
+    with contextlib.suppress(ostraka.OstrakaError):
+        client.init_cluster()
+
 node.check_sqlite = lambda: None
 module, name = sys.argv[2].split(".")
 setattr(globals()[module], name, fail)
 flags = {"cluster": "c", "node": "n1", "data_dir": sys.argv[1], "members": f"n1={sys.argv[3]}/{sys.argv[4]}"}
 flags |= {"listen_replica": sys.argv[3], "listen_client": sys.argv[4], "listen_http": "127.0.0.1:0"}
+
+# The log and the stores are created when the cluster is formed.
+client = ostraka.Client(sys.argv[4], timeout=60)
+threading.Thread(target=init, daemon=True).start()
 sys.exit(node.run(Config.from_sources(None, {}, flags)))
 """
 

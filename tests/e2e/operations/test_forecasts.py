@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from ostraka._devcluster.ports import reserved
+from ostraka.testing._devcluster.ports import reserved
 from tests.e2e.commands import OSTRAKA
 from tests.tls.organization import Organization
 
@@ -35,9 +35,9 @@ def test_health_shows_the_warnings_of_a_node_that_passes_the_check(tmp_path, por
 
     with subprocess.Popen([OSTRAKA, *serve.split()], cwd=tmp_path) as node:
         try:
-            found = ostraka(
-                f"--endpoints {client} --ca root.crt --cert shop.crt --key shop.key health --wait 2min --json"
-            )
+            options = f"--endpoints {client} --ca root.crt --cert shop.crt --key shop.key"
+            ostraka(f"{options} init --timeout 120")
+            found = ostraka(f"{options} health --wait 2min --json")
             assert b"is valid" in ostraka(f"{serve} --check")
         finally:
             node.kill()

@@ -222,7 +222,7 @@ def test_verify_finds_no_violation_and_writes_its_report(cluster: Cluster, optio
     command = block_with("verify", option).strip().replace("db1:7401", cluster.endpoints)
     result = shell(cluster, f"unset OSTRAKA_ENDPOINTS; {command} --duration 3s")
 
-    # A run this short may be inconclusive. tests/verify checks that a longer one passes.
+    # A run this short may be inconclusive. tests/cli/verify checks that a longer one passes.
     assert result.returncode in (0, 11), result.stdout + result.stderr
     assert "linearizability" in Path("verify.html").read_text().lower()
 

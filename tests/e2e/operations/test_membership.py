@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from ostraka.cli.exits import Exit
+from ostraka._cli.exits import Exit
 from tests.e2e.checkers.history_check import prove
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.harness import configured
@@ -94,7 +94,7 @@ def test_the_data_directory_of_a_removed_node_is_rejected(tmp_path):
 
 @pytest.mark.long
 def test_the_previous_release_is_upgraded_with_a_dead_node_which_is_then_replaced(tmp_path):
-    old_release = releases.install(releases.wheel(9), tmp_path / "old")
+    old_release = releases.install(releases.wheel(releases.PREVIOUS), tmp_path / "old")
     runs = dict.fromkeys(("n1", "n2", "n3"), old_release)
 
     async def upgrade(client):

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._devcluster.ports import HOST
 from ostraka.aio import Client
 from ostraka.backup.create import create_backup
 from ostraka.errors import FutureRevision
+from ostraka.testing._devcluster.ports import HOST
 from ostraka.txn import Put
 from tests.certificates import create_certs
 from tests.e2e.harness import configured, until
@@ -48,7 +48,8 @@ async def contend(client):
     while True:
         async with client.transaction(timeout=SECONDS_MAX) as tx:
             await tx.get("a/contended", for_update=True)
-            await client.put("a/while it is held", "")
+            with tx.outside():
+                await client.put("a/while it is held", "")
 
 
 def queries_without_data(server: Prometheus) -> list[str]:

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from ostraka._transport import TransportError
+from ostraka._transport.grpc import GrpcTransport
+from ostraka._transport.statuses import original_status
 from ostraka.errors import Status
-from ostraka.transport import TransportError
-from ostraka.transport.grpc import GrpcTransport
-from ostraka.transport.statuses import original_status
 from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import HOST, Cluster, configured, until
 from tests.e2e.manual import block_with
@@ -40,8 +40,7 @@ def ostraka(
 def test_another_service_can_neither_join_nor_use_the_client_ports(organization: Organization, tmp_path: Path) -> None:
     settings = f'{NAMES}client_ca = "{organization.crt("clients")}"\n{block_with("nodes", "admit =")}'
     with configured(tmp_path / "cluster", size=1, settings=settings, certs=tmp_path, etcd=True) as cluster:
-        node, file = cluster["n1"], cluster["n1"].node.config_file
-        file.write_text(f'join = ["{HOST}:{node.node.replica_port}"]\n{file.read_text()}')
+        node = cluster["n1"]
         cluster.start()
         assert ostraka(cluster, organization, "init").stdout.endswith("of the nodes n1\n")
         assert not json.loads(ostraka(cluster, organization, "init --json").stdout)["changed"]
@@ -70,13 +69,3 @@ def test_another_service_can_neither_join_nor_use_the_client_ports(organization:
         # The SDK's transport takes any status without an ErrorDetail, such as etcd's, for that of a proxy.
         assert original_status(failed.value.error) == Status.UNAUTHENTICATED
         assert "client certificate rejected" in node.log_text()
-
-
-def test_access_on_warns_if_a_node_accepts_any_name(organization: Organization, tmp_path: Path) -> None:
-    organization.crt("ca").write_bytes(organization.crt("nodes").read_bytes())
-    settings = f'client_ca = "{organization.crt("clients")}"\n'
-    with configured(tmp_path / "cluster", size=1, settings=settings, certs=tmp_path) as cluster:
-        cluster.start()
-        for step in ("role grant admins admin", "user add admin --role admins --certificate shop", "access on"):
-            assert (done := ostraka(cluster, organization, step)).returncode == 0, done.stderr
-        assert "warning: tls.node_names is not set on n1" in done.stderr

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.ci]
 
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 
-SDK = {"ostraka", "grpcio", "h2", "hpack", "hyperframe", "protobuf", "typing-extensions"}
+SDK = {"ostraka", "grpcio", "h2", "hpack", "hyperframe", "protobuf", "typing-extensions", "webencodings"}
 SQLITE_UTILS = {
     "sqlite-utils",
     "click-default-group",

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._calls.batcher import CALLS_MAX
-from ostraka._devcluster.ports import HOST
+from ostraka._core.calls.batcher import CALLS_MAX
+from ostraka.testing._devcluster.ports import HOST
 from tests.e2e.commands import run
 from tests.e2e.harness import GROUP, configured, tool, until
 from tests.e2e.tools.prometheus import OFFERED, prometheus

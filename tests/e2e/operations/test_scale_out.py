@@ -35,7 +35,7 @@ def six_nodes(tmp_path_factory):
 
     settings = f"{SETTINGS}replicas = 3\ndead_after_ms = 3000\n"
     with configured(tmp_path_factory.mktemp("scale") / "cluster", size=6, settings=settings) as cluster:
-        cluster.start()
+        cluster.form()
         asyncio.run(split())
         yield cluster
 
@@ -72,7 +72,7 @@ def arranged(six_nodes):
 
 @pytest.fixture(scope="module")
 def old_release(tmp_path_factory):
-    return releases.install(releases.wheel(9), tmp_path_factory.mktemp("release"))
+    return releases.install(releases.wheel(releases.PREVIOUS), tmp_path_factory.mktemp("release"))
 
 
 async def _until_all_are_ready(cluster, client):

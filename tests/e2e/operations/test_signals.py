@@ -29,20 +29,18 @@ def test_a_node_logs_sighup_and_keeps_serving(tmp_path):
         asyncio.run(hang_up(cluster))
 
 
-def test_a_node_writes_its_stacks_on_sigusr1_and_keeps_serving(tmp_path):
+def test_a_node_logs_its_stacks_on_sigusr1_and_keeps_serving(tmp_path):
     async def dump(cluster):
         async def has_reacted():
-            return member.has_exited or "in _run_event_loop" in stacks.read_text()
+            return member.has_exited or all(call in member.log_text() for call in ("_run_event_loop", "_run_jobs"))
 
         member = cluster["n1"]
-        stacks = member.node.directory / "data" / "stacks.txt"
         async with cluster.client() as client:
             await cluster.until_ready(client)
             member.signal(signal.SIGUSR1)
             await until(has_reacted, "the node reacts to SIGUSR1")
 
             assert (await client.put("key", "value")).revision > 0
-            assert "in _run_jobs" in stacks.read_text()
 
     with configured(tmp_path, size=1) as cluster:
         cluster.start()

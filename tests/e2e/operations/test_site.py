@@ -76,7 +76,8 @@ def test_the_reference_describes_every_exported_name_and_its_methods_once(module
         path = api_reference.described_as(f"{module}.{name}")
         expected.add(path)
         if inspect.isclass(each) and path != "ostraka.testing.ClusterMixin":  # Its methods are hooks of unittest.
-            expected.update(f"{path}.{method}" for method in _own_methods(each))
+            owner = "ostraka.Permit" if path == "ostraka.Semaphore" else path  # They have the same methods.
+            expected.update(f"{owner}.{method}" for method in _own_methods(each))
 
     assert {path: described[path] for path in expected if described[path] != 1} == {}
 

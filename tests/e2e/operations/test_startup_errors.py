@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._devcluster.ports import HOST
+from ostraka.testing._devcluster.ports import HOST
 from tests.e2e.commands import run
 from tests.e2e.harness import Cluster, configured
 from tests.e2e.member import Member
@@ -51,7 +51,8 @@ def _with(member: Member, to: Path, **settings: str) -> Path:
     text = member.node.config_file.read_text()
     for key, value in settings.items():
         text = re.sub(rf"^{key} = .*\n", "", text, flags=re.MULTILINE)
-        text = f'{key} = "{value}"\n{text}'
+        literal = value if value == "false" else f'"{value}"'
+        text = f"{key} = {literal}\n{text}"
     to.write_text(text)
     return to
 
@@ -86,7 +87,7 @@ def test_an_unknown_key(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
 def test_a_port_in_use(cluster: Cluster, n3: Member, tmp_path: Path, kind: str) -> None:
     port = getattr(n3.node, f"{kind}_port")
     with closing(socket.create_server((HOST, port))):
-        error = _startup_error(cluster, n3.node.config_file, tmp_path, REFUSED)
+        error = _startup_error(cluster, n3.node.config_file, tmp_path, FAILED)
     assert re.search(rf"cannot listen.* on {HOST}:{port}.*in use.*stop what uses it, or set listen_{kind}",
                      error, re.IGNORECASE)  # fmt: skip
 
@@ -94,9 +95,17 @@ def test_a_port_in_use(cluster: Cluster, n3: Member, tmp_path: Path, kind: str) 
 @pytest.mark.parametrize("kind", ["client", "replica", "http"])
 def test_an_address_that_may_still_appear_is_not_a_final_error(cluster, n3, tmp_path, kind):
     advertised = {f"advertise_{each}": f"{HOST}:{getattr(n3.node, f'{each}_port')}" for each in ("client", "replica")}
-    config = _with(n3, tmp_path / "node.toml", **advertised, **{f"listen_{kind}": "192.0.2.1:7401"})
+    config = _with(
+        n3, tmp_path / "node.toml", **advertised, require_tls="false", **{f"listen_{kind}": "192.0.2.1:7401"}
+    )
     error = _startup_error(cluster, config, tmp_path, FAILED)
     assert re.search(rf"192.0.2.1:7401, because it is not an address of this machine.*set listen_{kind}", error)
+
+
+def test_a_certificate_that_has_not_arrived_yet(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
+    files = {f"tls.{name}": str(tmp_path / name) for name in ("ca", "cert", "key")}
+    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", **files), tmp_path, FAILED)
+    assert f"cannot read {tmp_path / 'ca'}: No such file" in error
 
 
 def test_the_directory_of_another_node(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
@@ -112,7 +121,7 @@ def test_the_directory_of_another_cluster(cluster: Cluster, n3: Member, tmp_path
 
 def test_a_directory_in_use(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
     used = cluster["n2"].node.directory / "data"
-    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(used)), tmp_path, REFUSED)
+    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(used)), tmp_path, FAILED)
     assert f"{used} is in use by another process: stop that node, or give this node a different data_dir" in error
 
 
@@ -120,7 +129,7 @@ def test_a_directory_with_unrelated_files(cluster: Cluster, n3: Member, tmp_path
     other = tmp_path / "photos"
     other.mkdir()
     (other / "cat.jpg").touch()
-    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(other)), tmp_path, REFUSED)
+    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(other)), tmp_path, FAILED)
     assert f"{other} contains cat.jpg but no identity.json" in error
     assert "Set data_dir to an empty directory" in error
 
@@ -128,7 +137,7 @@ def test_a_directory_with_unrelated_files(cluster: Cluster, n3: Member, tmp_path
 def test_a_missing_log(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
     copy = shutil.copytree(n3.node.directory / "data", tmp_path / "copy")
     shutil.rmtree(copy / "log")
-    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(copy)), tmp_path, REFUSED)
+    error = _startup_error(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(copy)), tmp_path, FAILED)
     assert "the acceptor log is missing" in error
 
 

@@ -18,8 +18,9 @@ from selenium.webdriver import Chrome
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
-from ostraka._devcluster.ports import HOST
-from tests.e2e.harness import running, until
+from ostraka.testing._devcluster.ports import HOST
+from tests.certificates import create_certs
+from tests.e2e.harness import configured, running, until
 from tests.e2e.operations.pages import HARMFUL, address
 from tests.e2e.tools.browser import browser
 
@@ -27,6 +28,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 BYTES_MAX = 100_000
 PHONE = (390, 800)
+
+
+def with_data_browser(node: object) -> tuple[str, ...]:
+    return "env", "OSTRAKA_DATA_BROWSER=true"
 
 
 async def until_shown(page: Chrome, text: str) -> None:
@@ -70,6 +75,63 @@ def test_the_page_shows_the_cluster_and_detects_a_dead_node(tmp_path: Path) -> N
     asyncio.run(scenario())
 
 
+def test_a_node_that_is_cut_off_does_not_judge_the_others_and_links_to_them(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with running(tmp_path / "cluster", wrapper=with_data_browser) as cluster:
+            with browser(tmp_path / "profile") as page:
+                page.get(address(cluster, "n3"))
+                await until_shown(page, "Healthy: 3 of 3 nodes are serving")
+                links = [link.get_property("href") for link in page.find_elements(By.CSS_SELECTOR, "#others a")]
+                assert links == [address(cluster, "n1"), address(cluster, "n2")]
+
+                cluster["n1"].kill()
+                cluster["n2"].kill()
+                await until_shown(page, "n3 is cut off")
+                await until(partial(has_inferred_a_failure, address(cluster, "n3")), "n3 misses the other nodes")
+                page.refresh()
+                await until_shown(page, "n3 is cut off")
+                assert {total.text for total in page.find_elements(By.CSS_SELECTOR, "#totals strong")} == {"unknown"}
+                states = [state.text for state in page.find_elements(By.CSS_SELECTOR, "#nodes .state")]
+                assert states[:2] == ["unknown", "unknown"]
+                text = page.find_element(By.TAG_NAME, "body").text
+                assert "n2 is down" not in text and "`" not in text
+
+                for tab in ("Locks", "Keys"):
+                    page.find_element(By.LINK_TEXT, tab).click()
+                    await until_shown(page, "Cannot read the data: n3 is cut off")
+
+    async def has_inferred_a_failure(url: str) -> bool:
+        with urllib.request.urlopen(f"{url}status.json") as response:
+            return b"n2 is down" in response.read()
+
+    asyncio.run(scenario())
+
+
+def test_a_client_certificate_signs_in_to_every_page_over_https(tmp_path: Path) -> None:
+    certs = create_certs(tmp_path / "certs", "n1", clients=("ada",))
+    identity = (certs / "ada.crt", certs / "ada.key")
+    settings = f'client_ca = "{certs}/client-ca.crt"\nhttp_ca = "{certs}/client-ca.crt"\n'
+
+    async def scenario() -> None:
+        async with cluster.client(cert=identity[0], key=identity[1], timeout=30) as client:
+            await cluster.until_ready(client)
+            await client.access.grant("admins", "admin")
+            await client.access.add_user("ada", roles=["admins"], certificates=["ada"])
+            await client.access.set_mode("on")
+            await client.put("greeting", "hello")
+            async with client.lock("nightly", timeout=600):  # The browser blocks the loop that renews it.
+                with browser(tmp_path / "profile", identity=identity) as page:
+                    page.get(address(cluster).replace("http:", "https:"))
+                    await until_shown(page, "You are the user ada.")
+                    for tab, text in (("Locks", "All locks\nName"), ("Keys", "greeting")):
+                        page.find_element(By.LINK_TEXT, tab).click()
+                        await until_shown(page, text)
+
+    with configured(tmp_path / "cluster", size=1, wrapper=with_data_browser, settings=settings, certs=certs) as cluster:
+        cluster.start()
+        asyncio.run(scenario())
+
+
 def test_the_page_fits_a_phone_and_is_labelled_for_screen_readers(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path / "cluster", size=1) as cluster:
@@ -86,7 +148,8 @@ def test_the_page_fits_a_phone_and_is_labelled_for_screen_readers(tmp_path: Path
                 regions = page.find_elements(By.CSS_SELECTOR, "[role=region]")
                 names = [each.accessible_name for each in regions if each.is_displayed()]
                 # The requests that have waited for the node's start count as load for 10 s.
-                assert names in (["Recent events", "Shards"], ["Recent events", "Shards", "Load by address"])
+                assert names[:2] == ["Recent events", "Shards"]
+                assert all(name.startswith("Load by ") for name in names[2:])
                 for column in page.find_elements(By.CSS_SELECTOR, ".scroll th"):
                     assert column.get_attribute("scope") == "col"
 
@@ -113,8 +176,11 @@ def test_the_page_asks_for_a_token_and_does_not_store_it(tmp_path: Path) -> None
                 with browser(tmp_path / "profile") as page:
                     page.get(address(cluster))
                     await until_shown(page, "Enter a token to see the status.")
+                    enter(page, "x" * 40)
+                    await until_shown(page, "The token was not accepted: the token is unknown")
+                    assert page.find_element(By.CSS_SELECTOR, "#summary code").text == "ostraka token create"
                     enter(page, created["shop"].token)
-                    await until_shown(page, "Access denied:")
+                    await until_shown(page, 'Access denied: user "shop" lacks the permission monitor')
                     enter(page, created[HARMFUL].token)
                     await until_shown(page, "Healthy")
                     assert page.find_element(By.ID, "mode").text == "on"
@@ -282,7 +348,7 @@ def test_the_page_is_small_and_loads_no_external_resources(tmp_path: Path) -> No
                 with urllib.request.urlopen(address(cluster) + path, timeout=10) as response:
                     parts[path] = response.read()
                     assert "default-src 'self'" in response.headers["Content-Security-Policy"]
-            assert b"<nav hidden" in parts[""], "the data browser is off by default"
+            assert b'id="data-links" hidden' in parts[""], "the data browser is off by default"
             assert sum(map(len, parts.values())) < BYTES_MAX
             assert not any(
                 b"//" in part.replace(b"http://www.w3.org/2000/svg", b"") for part in (parts[""], parts["status.css"])
@@ -329,6 +395,12 @@ def test_a_map_of_the_largest_number_of_shards_fits_a_phone(scripted: Chrome) ->
     show_map(scripted, [GROUP | {"shard": number} for number in range(129)])
     assert len(scripted.find_elements(By.CSS_SELECTOR, "#map .leader")) == 129
     assert scripted.execute_script("const m = byId('map'); return m.scrollWidth - m.clientWidth") == 0
+
+
+def test_the_hint_below_a_tall_map_does_not_cover_it(scripted: Chrome) -> None:
+    show_map(scripted, [GROUP | {"shard": number} for number in range(129)])
+    gap = "return byId('map-detail').getBoundingClientRect().top - byId('map').getBoundingClientRect().bottom"
+    assert scripted.execute_script(gap) >= 0
 
 
 def test_the_page_shows_the_round_trip_and_the_backlog_of_each_link(scripted: Chrome) -> None:

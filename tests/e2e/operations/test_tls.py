@@ -103,7 +103,7 @@ def test_a_node_with_a_mismatched_key_reports_it_and_does_not_start(tmp_path: Pa
     with configured(tmp_path / "cluster", certs=certs) as cluster:
         (certs / "n1.key").write_bytes((certs / "n2.key").read_bytes())
         result = run(OSTRAKA, "serve", "--config", str(cluster["n1"].node.config_file))
-    assert result.returncode == 4
+    assert result.returncode == 1
     assert "n1.key is not the key of the certificate in" in result.stderr
 
 

@@ -11,23 +11,21 @@ from tests.upgrade import releases
 
 pytestmark = [pytest.mark.e2e, pytest.mark.first]
 
-LATEST_IN_CI = pytest.param(releases.RELEASED[-1], marks=pytest.mark.ci)
 WITHOUT_LOGGING = "import logging, runpy, sys; logging.disable(); runpy.run_path(sys.argv.pop(), run_name='__main__')"
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", [releases.RELEASED[0], LATEST_IN_CI])
-def test_nodes_are_upgraded_and_downgraded_under_load(tmp_path, level):
-    """`make soak PARTS=upgrade-all` also has the releases between the first and the latest."""
-    figures = asyncio.run(rolls_through_snapshots(tmp_path / "upgrade", level))
+@pytest.mark.ci
+def test_nodes_are_upgraded_and_downgraded_under_load(tmp_path):
+    figures = asyncio.run(rolls_through_snapshots(tmp_path / "upgrade"))
     assert figures["calls"]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", [*releases.RELEASED[:-1], LATEST_IN_CI])
-def test_the_examples_of_an_old_release_print_the_same_with_both_sdks(cluster, tmp_path, level):
-    old = releases.install(releases.wheel(level), tmp_path / "old")
-    zipfile.ZipFile(releases.folder(level) / "examples.zip").extractall(tmp_path)
+@pytest.mark.ci
+def test_the_examples_of_the_previous_release_print_the_same_with_both_sdks(cluster, tmp_path):
+    old = releases.install(releases.wheel(releases.PREVIOUS), tmp_path / "old")
+    zipfile.ZipFile(releases.folder(releases.PREVIOUS) / "examples.zip").extractall(tmp_path)
     programs = sorted((tmp_path / "examples").glob("*.py"))
     assert programs
     for program in programs:

@@ -17,8 +17,8 @@ from subprocess import CompletedProcess
 
 import grpc
 
-from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
-from ostraka.cli.exits import Exit
+from ostraka._cli.exits import Exit
+from ostraka._protocol.etcd_prefix import DEFAULT_PREFIX
 from ostraka.errors import OstrakaError
 from ostraka.v1.exchange_pb2 import ExchangeRequest
 from ostraka.v1.watch_pb2 import WatchRequest

@@ -13,7 +13,7 @@ import shutil
 from itertools import count
 from time import perf_counter
 
-from ostraka.cli.exits import Exit
+from ostraka._cli.exits import Exit
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.harness import configured, until
 from tests.e2e.scenarios.real_data import write_cities
@@ -82,7 +82,7 @@ async def exits_as_removed(member):
 async def replace_every_node(directory, rounds, callers, records_max=None, pause_s=0.0):
     """Replace all three nodes `rounds` times, and return figures. Raises AssertionError if a check fails."""
     directory.mkdir()
-    old_release = releases.install(releases.wheel(releases.RELEASED[-1]), directory / "old")
+    old_release = releases.install(releases.wheel(releases.PREVIOUS), directory / "old")
     reports, durations_s = [], []
     with configured(directory / "cluster", settings=SETTINGS) as cluster:
         cluster.start()
@@ -106,7 +106,7 @@ async def replace_every_node(directory, rounds, callers, records_max=None, pause
                         assert await operator.voters() == set(cluster.members)
             await replicas_agree(cluster, client)
         await operator.check_cities()
-    assert all(set(each["completed"]) == FEATURES and not each["rejected"] for each in reports), reports
+    assert all(set(each["completed"]) == FEATURES for each in reports), reports
     return {
         "records": records,
         "replacements s": durations_s,

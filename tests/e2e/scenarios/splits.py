@@ -20,7 +20,7 @@ from ostraka.v1.cluster_pb2 import Shard, StatusResponse
 from tests.e2e.checkers.history_check import prove
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.harness import SHARD as FIRST_SHARD
-from tests.e2e.harness import Cluster, running, until
+from tests.e2e.harness import Cluster, form_if_new, running, until
 from tests.e2e.member import Member
 from tests.e2e.scenarios.real_data import write_cities
 from tests.e2e.workloads.load import CALLERS_PER_KEY, Load
@@ -84,6 +84,7 @@ async def until_shards_ready(cluster: Cluster, client: Client, shards: int) -> N
     """Wait until every node is ready and has a replica of each shard, and all nodes agree on the leaders."""
 
     async def are_ready() -> bool:
+        await form_if_new(client, cluster.endpoints)
         try:
             first, *others = [_leaders(await client.status(member.endpoint, timeout=1.0)) for member in cluster]
         except OstrakaError:

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
-from ostraka._devcluster.plan import Node
 from ostraka.aio import Client
+from ostraka.testing._devcluster.plan import Node
 from tests.e2e.checkers import strace
 from tests.e2e.checkers.durability import NodeTrace, too_early_accepts, too_early_replies
 from tests.e2e.harness import Cluster, running, tool

@@ -15,9 +15,9 @@ from itertools import count
 from pathlib import Path
 from time import perf_counter
 
+from ostraka._aio.transactions.transaction import Transaction
 from ostraka.aio import Client
 from ostraka.errors import Aborted, OstrakaError, OutcomeUnknown
-from ostraka.transactions import Transaction
 from ostraka.txn import Range
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.harness import Cluster, running, until

@@ -1,9 +1,8 @@
-"""Rolling upgrades and downgrades between a stored release and today's code, one node at a time and under load.
+"""Rolling upgrades and downgrades between the previous release and today's code, one node at a time and under load.
 
-Half of the callers use the SDK of the old release, and half use today's. Every call must complete in time. An SDK that
-has transactions, leases and locks also runs `FeatureLoad`. Real records are loaded by the old release and must be
-dumped unchanged by the command line of either release. Finally the upgrade is finished, after which a release that does
-not know the new feature level must refuse to start.
+Half of the callers use the SDK of the old release, and half use today's. Both also run `FeatureLoad`, and every call
+must complete in time. Real records are loaded by the old release and must be dumped unchanged by the command line of
+either release. Finally the upgrade is finished, after which the old release must refuse to start.
 """
 
 import asyncio
@@ -16,8 +15,8 @@ import sys
 from contextlib import asynccontextmanager
 from hashlib import sha256
 
-from ostraka._shared.releases import RELEASES
-from ostraka_server.levels import HIGHEST, Level
+from ostraka._protocol.releases import RELEASES
+from ostraka_server.levels import HIGHEST
 from tests.e2e.commands import output, run
 from tests.e2e.harness import configured, data_replica, until
 from tests.e2e.member import KILL_WITH_PARENT, environment
@@ -33,14 +32,14 @@ SHORT_LOG = "\n[log]\nretain_entries = 20\n[store]\nflush_interval_ms = 500\n"
 FEATURES = {"append", "transfer", "lease", "lock", "read_position", "split"}
 
 
-async def rolls(directory, old_level, rounds, callers, records_max=None, *, short_log=False, pause_s=0.0):
+async def rolls(directory, rounds, callers, records_max=None, *, short_log=False, pause_s=0.0):
     """Run `rounds` upgrades and downgrades, and return figures. Raises AssertionError if a write is lost or a call gets
     no response.
 
     With `short_log`, a restarted node installs a snapshot from a node of the other release.
     """
     directory.mkdir()
-    old = releases.install(releases.wheel(old_level), directory / "old")
+    old = releases.install(releases.wheel(releases.PREVIOUS), directory / "old")
     records = write_cities(directory / "cities.jsonl", records_max)
     runs = dict.fromkeys(("n1", "n2", "n3"), old)
     reports = []
@@ -50,7 +49,7 @@ async def rolls(directory, old_level, rounds, callers, records_max=None, *, shor
         async with cluster.client() as client:
             await cluster.until_ready(client)
             mixed = _MixedCluster(cluster, client, runs, directory)
-            assert await mixed.releases() == {RELEASES[old_level]}
+            assert await mixed.releases() == {RELEASES[releases.PREVIOUS]}
             await mixed.ostraka(old, "load", str(directory / "cities.jsonl"))
             large_values = _LargeValues(client)
             for number, release in enumerate((TODAY, old) * rounds):
@@ -68,14 +67,12 @@ async def rolls(directory, old_level, rounds, callers, records_max=None, *, shor
                 large_values.written(),
             ):
                 await mixed.switch_to(TODAY)
-                await mixed.finish(old, old_level)
+                await mixed.finish(old)
                 await mixed.check_cities(old)
             await replicas_agree(cluster, client)
-    assert set(reports[-1]["completed"]) == FEATURES
-    if old_level > Level.FIRST:
-        assert all(set(each["completed"]) == FEATURES and not each["rejected"] for each in reports)
-        # Only a split has no session. If no feature is rejected, any other unknown outcome means a long outage.
-        assert all(set(each["unknown"]) <= {"split"} for each in reports), reports
+    assert all(set(each["completed"]) == FEATURES for each in reports)
+    # Only a split has no session, so any other unknown outcome means a long outage.
+    assert all(set(each["unknown"]) <= {"split"} for each in reports), reports
     return {
         "records": records,
         "rounds": rounds,
@@ -84,20 +81,9 @@ async def rolls(directory, old_level, rounds, callers, records_max=None, *, shor
     }
 
 
-async def rolls_through_snapshots(directory, old_level):
+async def rolls_through_snapshots(directory):
     """Run one upgrade and downgrade under a light load, in which each release installs a snapshot from the other."""
-    return await rolls(
-        directory, old_level, rounds=1, callers=4, records_max=2000, short_log=True, pause_s=BACKGROUND_PAUSE_S
-    )
-
-
-async def every_release_rolls(directory):
-    """Return the figures of `rolls_through_snapshots` for each stored release."""
-    directory.mkdir()
-    return {
-        RELEASES[level]: await rolls_through_snapshots(directory / f"level-{level}", level)
-        for level in releases.RELEASED
-    }
+    return await rolls(directory, rounds=1, callers=4, records_max=2000, short_log=True, pause_s=BACKGROUND_PAUSE_S)
 
 
 class _LargeValues:
@@ -166,7 +152,7 @@ class _MixedCluster:
 
         await until(is_truncated, "the running nodes have truncated their logs")
 
-    async def finish(self, old, old_level):
+    async def finish(self, old):
         """Finish the upgrade. The old release must then reject a node's stores with a reason, and not modify them."""
         member = self._cluster["n3"]
 
@@ -176,7 +162,7 @@ class _MixedCluster:
 
         await self.ostraka(TODAY, "upgrade", "--finish")
         await until(raised, f"the highest feature level on {member.name}")
-        if old_level == HIGHEST:
+        if releases.PREVIOUS == HIGHEST:
             return
         await end_node(member, signal.SIGTERM)
         before = _stores(member)
@@ -191,24 +177,6 @@ class _MixedCluster:
         self._runs[member.name] = release
         member.start()
         await self._cluster.until_ready(self._client)
-        if release != TODAY:
-            await self._until_caught_up(member)
-
-    async def _until_caught_up(self, member):
-        """Wait as docs/operate/upgrading.md says for an earlier release, which reports ready before it is current."""
-
-        async def applied(node):
-            return {each.group: each.applied_slot for each in (await self._client.status(node.endpoint)).replicas}
-
-        targets = [
-            target for other in self._cluster if other is not member for target in (await applied(other)).items()
-        ]
-
-        async def has_caught_up():
-            slots = await applied(member)
-            return all(slots.get(group, -1) >= slot for group, slot in targets)
-
-        await until(has_caught_up, f"{member.name} has caught up")
 
     def snapshots(self):
         """Return the number of snapshots installed so far."""
@@ -217,7 +185,7 @@ class _MixedCluster:
     async def ostraka(self, release, *arguments):
         """Run a release's command line. A node would disconnect the test's client if this blocked the event loop."""
         endpoints = f"--endpoints={','.join(self._cluster.endpoints)}"
-        return await asyncio.to_thread(output, *release, sys.executable, "-m", "ostraka.cli", endpoints, *arguments)
+        return await asyncio.to_thread(output, *release, sys.executable, "-m", "ostraka", endpoints, *arguments)
 
     async def releases(self):
         """Return the releases of the nodes, as today's command line names them, without a patch number."""

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
-from ostraka.clock import BootClock, block_thread
+from ostraka._util.clock import BootClock, block_thread
 from tests.repo.sources import ROOT
 
 HANG_S = 60

@@ -15,7 +15,7 @@ import threading
 from pathlib import Path
 
 from ostraka import OstrakaError
-from ostraka.clock import block_thread
+from ostraka._util.clock import block_thread
 
 POLL_S = 0.05
 MODULE = os.environ["PAGE_MODULE"]

@@ -15,9 +15,16 @@ from tests.e2e.harness import tool
 @contextmanager
 def small_file_system(directory: Path, size_bytes: int) -> Iterator[None]:
     """Mount an empty file system of this size at `directory`. Without root privileges, the test is skipped."""
+    with mounted(directory, "-t", "tmpfs", "-o", f"size={size_bytes}", "ostraka-test"):
+        yield
+
+
+@contextmanager
+def mounted(directory: Path, *arguments: str | Path) -> Iterator[None]:
+    """Run `mount` with these arguments for `directory`. Without root privileges, the test is skipped."""
     directory.mkdir(parents=True, exist_ok=True)
-    if subprocess.run([tool("mount"), "-t", "tmpfs", "-o", f"size={size_bytes}", "ostraka-test", directory]).returncode:
-        pytest.skip("only root can mount a small file system")
+    if subprocess.run([tool("mount"), *arguments, directory]).returncode:
+        pytest.skip("only root can mount a file system")
     try:
         yield
     finally:

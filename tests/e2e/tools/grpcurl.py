@@ -71,6 +71,7 @@ REQUESTS: dict[str, Response] = {
     "ostraka.v1.Lock.Verify": {"name": KEY},
     "ostraka.v1.Lock.Proclaim": {"name": KEY, "value": VALUE},
     "ostraka.v1.Lock.Write": {"put": PUT},
+    "ostraka.v1.Queue.PutFenced": {"put": {"queue": KEY, "value": VALUE}},
     "ostraka.v1.Lock.Release": {"name": KEY, "owner": LEASE},
     "ostraka.v1.Lock.RaiseTokenFloor": {"name": KEY, "floor": "1"},
     "ostraka.v1.Reservations.Reserve": {"reservation": "7", "keys": [{"key": KEY}]},
@@ -128,7 +129,7 @@ def _call_all(endpoint: str, voter: str, voter_endpoint: str) -> dict[str, list[
             request = {"shard": SHARD, "revision": responses["ostraka.v1.KV.Put"][0]["header"]["revision"]}
         if rpc in ("ostraka.v1.Lock.Verify", "ostraka.v1.Lock.Proclaim"):
             request = request | {"token": responses["ostraka.v1.Lock.Acquire"][0]["token"]}
-        if rpc == "ostraka.v1.Lock.Write":
+        if rpc in ("ostraka.v1.Lock.Write", "ostraka.v1.Queue.PutFenced"):
             fence = {"name": KEY, "token": responses["ostraka.v1.Lock.Acquire"][0]["token"]}
             request = request | {"fences": [fence]}
         if rpc.startswith("ostraka.v1.Queue.") and not request:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from ostraka._devcluster.ports import HOST
+from ostraka.testing._devcluster.ports import HOST
 from tests.e2e.harness import tool, until
 from tests.processes import in_background
 from tests.repo.sources import ROOT

@@ -15,6 +15,7 @@ import ostraka
 from ostraka.aio import Client
 from ostraka.checking import Outcome
 from tests.e2e.checkers.history_check import prove
+from tests.e2e.workloads import feature_load
 from tests.e2e.workloads.load import Load
 
 TIMEOUT_S = 5.0
@@ -44,20 +45,13 @@ async def call(endpoints, prefix, callers, keep, pause_s):
 
 @asynccontextmanager
 async def _features(endpoints, prefix, pause_s):
-    """Run a `FeatureLoad` if this SDK has the features. Yields a dictionary that holds its counts afterwards."""
-    counts = {"completed": {}, "rejected": {}, "unknown": {}}
-    if not hasattr(Client, "transact"):
-        yield counts
-        return
-    from tests.e2e.workloads.feature_load import TIMEOUT_S, FeatureLoad
-
-    async with Client(endpoints, timeout=TIMEOUT_S) as client, Client(endpoints, timeout=TIMEOUT_S) as second:
-        # The SDK of feature level 9 raises Aborted if a revoke meets a claim while it is batched with a lock request.
-        lease_client = client if hasattr(Client, "raise_token_floor") else second
-        async with FeatureLoad(client, lease_client, f"{prefix}features/", extra_pause_s=10 * pause_s) as load:
+    """Run a `FeatureLoad`. Yields a dictionary that holds its counts afterwards."""
+    counts = {}
+    async with Client(endpoints, timeout=feature_load.TIMEOUT_S) as client:
+        async with feature_load.FeatureLoad(client, f"{prefix}features/", extra_pause_s=10 * pause_s) as load:
             yield counts
         await load.verify()
-    counts.update(completed=load.completed, rejected=load.rejected, unknown=load.unknown)
+    counts.update(completed=load.completed, unknown=load.unknown)
 
 
 def report(document):

@@ -12,7 +12,11 @@ import ostraka
 from ostraka import txn
 from ostraka.aio import Client
 from ostraka.errors import Compacted
-from ostraka.transport.grpc import GrpcTransport
+
+try:
+    from ostraka._transport.grpc import GrpcTransport
+except ModuleNotFoundError:  # The SDK of 0.9 has the transport in another package.
+    from ostraka.transport.grpc import GrpcTransport
 
 TIMEOUT_S = 30.0
 
@@ -117,9 +121,15 @@ async def administration(client, first, second):
 
 
 async def main(endpoint, first, second):
-    steps = [single_keys, batches_and_ranges, transactions, leases, locks_and_elections, administration]
-    if hasattr(Client, "watch"):
-        steps.append(counters_and_watches)
+    steps = (
+        single_keys,
+        batches_and_ranges,
+        transactions,
+        leases,
+        locks_and_elections,
+        administration,
+        counters_and_watches,
+    )
     async with Client(endpoint, timeout=TIMEOUT_S, _transport=OneNode(endpoint)) as client:
         for step in steps:
             await step(client, f"{first}{step.__name__}/", f"{second}{step.__name__}/")

@@ -1,15 +1,14 @@
-"""A workload for rolling upgrades that uses every feature added after the first release.
+"""A workload for rolling upgrades that uses more than single keys.
 
 It runs transactions that read ranges, transfers between shards, leases, fenced locks, reads at positions and a split.
-An operation may raise NotUpgraded, in which case it must have had no effect, or OutcomeUnknown, in which case it may
-take effect once, at any later time. Any other error fails the test.
+An operation may raise OutcomeUnknown, in which case it may take effect once, at any later time. Any other error fails
+the test.
 """
 
 import asyncio
-import time
 from collections import Counter
 
-from ostraka import InvalidRequest, NotUpgraded, OutcomeUnknown
+from ostraka import OutcomeUnknown
 
 TIMEOUT_S = 30.0
 PAUSE_S = 0.05
@@ -20,12 +19,10 @@ ROUNDS_BEFORE_SPLIT = 3
 class FeatureLoad:
     """Repeats each operation in a task of its own while the context manager is entered."""
 
-    def __init__(self, client, lease_client, prefix, *, extra_pause_s=0.0):
+    def __init__(self, client, prefix, *, extra_pause_s=0.0):
         self.completed = Counter()
-        self.rejected = Counter()
         self.unknown = Counter()
         self._client = client
-        self._lease_client = lease_client
         self._prefix = prefix
         self._pause_s = PAUSE_S + extra_pause_s
         self._tasks = []
@@ -50,8 +47,6 @@ class FeatureLoad:
             is_last = self._stopping
             try:
                 await operation()
-            except NotUpgraded:
-                self.rejected[operation.__name__] += 1
             except OutcomeUnknown:
                 self.unknown[operation.__name__] += 1
             else:
@@ -82,10 +77,10 @@ class FeatureLoad:
 
     async def lease(self):
         key = f"{self._prefix}leased/{self.unknown['lease']}"  # A late put must not affect later rounds.
-        async with self._lease_client.lease(ttl=60, near=key) as lease:
-            await self._lease_client.put(key, "", lease=lease, timeout=TIMEOUT_S)
-            assert (await self._lease_client.read(key, timeout=TIMEOUT_S)).lease == lease.id
-        assert await self._lease_client.get(key, timeout=TIMEOUT_S) is None
+        async with self._client.lease(ttl=60, near=key) as lease:
+            await self._client.put(key, "", lease=lease, timeout=TIMEOUT_S)
+            assert (await self._client.read(key, timeout=TIMEOUT_S)).lease == lease.id
+        assert await self._client.get(key, timeout=TIMEOUT_S) is None
 
     async def lock(self):
         async with self._client.lock(f"{self._prefix}lock", timeout=60) as lock:
@@ -111,19 +106,11 @@ class FeatureLoad:
         await self._client.split(f"{self._prefix}account/m", timeout=TIMEOUT_S)
 
     async def _accounts(self, position):
-        prefix, deadline = f"{self._prefix}account/", time.monotonic() + TIMEOUT_S
-        while True:
-            scan = self._client.range(prefix=prefix, revision=position, page_size=1, timeout=TIMEOUT_S)
-            try:
-                return [int(kv.value) async for kv in scan]
-            except InvalidRequest as error:
-                # A node of release 0.2 or 0.3 returns this while it has a child shard, but lags behind the split.
-                if "share only the revisions up to 0;" not in str(error) or time.monotonic() > deadline:
-                    raise
-            await asyncio.sleep(PAUSE_S)
+        scan = self._client.range(prefix=f"{self._prefix}account/", revision=position, page_size=1, timeout=TIMEOUT_S)
+        return [int(kv.value) async for kv in scan]
 
     async def verify(self):
-        """Check that the acknowledged operations took effect once, and the rejected ones did not."""
+        """Check that the acknowledged operations took effect once."""
         assert await self._client.count(prefix=f"{self._prefix}list/") in self._possible_counts("append")
         assert await self._accounts(None) in ([-count, count] for count in self._possible_counts("transfer"))
         token = await self._client.get(f"{self._prefix}token")

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from datetime import UTC, datetime
 from types import TracebackType
 from typing import Self
 
 from ostraka.aio import Client
 from ostraka.checking import Gap, History, Kind, Outcome, longest_gap
-from ostraka.clock import BootClock
 from tests.recorded_calls import read, record_call
 
 CALLERS_PER_KEY = 10
@@ -34,7 +34,7 @@ class Load:
 
     def __init__(self, client: Client, prefix: str, *, callers: int = 100, seed: int = 0, pause_s: float = 0.0) -> None:
         """The keys begin with `prefix` and must be absent. `pause_s` is a caller's average pause between calls."""
-        self.now = BootClock().now
+        self.now = time.monotonic
         self.history = History(self.now)
         self.errors: list[str] = []
         """One line for each call that failed. It starts with the time, in the format of the nodes' logs."""

@@ -2,9 +2,9 @@
 
 import grpc
 
+from ostraka._protocol.values import Event, KeyValue
 from ostraka.v1 import watch_pb2
 from ostraka.v1.watch_pb2_grpc import WatchStub
-from ostraka.values import Event, KeyValue
 
 
 def open_channel(endpoint):

@@ -21,9 +21,9 @@ import grpc
 import pytest
 
 from ostraka import Client
+from ostraka.backup._streaming import stream_backup
 from ostraka.backup.errors import BackupDamaged, BackupFileError
 from ostraka.backup.reader import BackupReader
-from ostraka.backup.streaming import stream_backup
 from ostraka.backup.verification import verify
 from ostraka.testing import Cluster
 from ostraka_server.api.etcd.snapshots import DIRECTORY

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 from google.protobuf.message import Message
 
-from ostraka.clock import BootClock, time_limit
+from ostraka._util.clock import BootClock, time_limit
 from ostraka.errors import Status
 from ostraka_server.api.grpc.server import ENGINES
 from ostraka_server.wire import etcd_pb2 as pb

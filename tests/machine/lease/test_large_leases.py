@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka.recipes.queue.keys import CLAIM, Keys
+from ostraka._protocol.queue_keys import CLAIM, Keys
 from ostraka.v1.access_pb2 import WRITE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.access.lease_needs import missing_to_end

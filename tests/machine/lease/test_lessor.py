@@ -326,6 +326,16 @@ def test_leased_puts_of_a_transaction_are_atomic(monkeypatch: pytest.MonkeyPatch
     assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.TOO_LARGE, "each put would fit alone"
 
 
+def test_the_new_keys_of_a_transaction_count_together_for_their_own_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = at_level(Level.MANY_LEASES, *(leased(b"%d" % lease, lease, 100) for lease in (1, 2)))
+    monkeypatch.setattr(lessor, "DELETE_KEYS_MAX", 3)
+
+    (rejected,) = apply(machine, entry(transaction(*(leased(key, 1) for key in (b"k", b"l", b"m")))))
+    assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.TOO_LARGE
+    (done,) = apply(machine, entry(transaction(leased(b"1", 1), leased(b"m", 2), leased(b"k", 1), leased(b"l", 1))))
+    assert isinstance(done, TxnResult) and done.succeeded
+
+
 def test_past_holders_of_a_lock_are_kept_newest_first() -> None:
     machine = at_level(Level.LEASES)
     for owner in range(1, PAST_MAX + 3):

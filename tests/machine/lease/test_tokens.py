@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from ostraka.cli.formats.token_floor import legacy_floor
+from ostraka._cli.token_floor import legacy_floor
 from ostraka.v1.common_pb2 import INVALID
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.levels import Level

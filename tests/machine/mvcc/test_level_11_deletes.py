@@ -2,13 +2,11 @@
 
 import pytest
 
-from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.commands.results import Rejected
 from ostraka_server.levels import Level
 from ostraka_server.machine.mvcc import deleting, layers, level_11_deletes
-from ostraka_server.machine.mvcc.level_11_deletes import made_deterministic
 from tests.machine.commands import delete, put, txn
-from tests.machine.txn.staging import Shard, stage
+from tests.machine.txn.staging import Shard
 
 ITEMS = [b"item/%d" % number for number in range(6)]
 ALL_ITEMS = delete(b"item/", b"item0", prev_kv=True)
@@ -42,18 +40,3 @@ def test_the_result_does_not_depend_on_what_was_flushed(level, deletes, is_rejec
 
     assert isinstance(result, Rejected) == is_rejected
     assert (shard.value(b"index") is not None) == is_rejected
-
-
-@pytest.mark.parametrize(
-    "wrap",
-    [
-        lambda *each: txn(then=each),
-        lambda *each: txn(otherwise=[txn(then=each[:2]), txn(then=each[2:])]),
-        lambda *each: Command(fenced={"txn": txn(then=each).txn}),
-        stage,
-    ],
-)
-def test_only_returned_keys_after_a_range_become_ranges(wrap):
-    command = wrap(INDEX, ALL_ITEMS, delete(b"a"), delete(b"b", prev_kv=True))
-    expected = wrap(INDEX, ALL_ITEMS, delete(b"a"), delete(b"b", b"b\0", prev_kv=True))
-    assert Command.FromString(made_deterministic(command.SerializeToString())) == expected

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from ostraka._shared.row_sum import sum_rows
+from ostraka._protocol.row_sum import sum_rows
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, blocks, past
 from ostraka_server.disk.store.checksums import with_crcs
 from ostraka_server.levels import HIGHEST, Level

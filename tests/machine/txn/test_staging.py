@@ -128,6 +128,7 @@ def test_sequence_number_is_committed_once_across_attempts():
 def test_anchor_keeps_the_outcome_until_the_forget_command():
     shard, parts = Shard(), [Staged(group=9, slot=4, start=b"x", end=b"y")]
     shard.apply(commit(put(b"a"), staged=parts))
+    parts[0].time = shard.machine.timeline.now
     shard.restart()
     query = Command(outcome=OutcomeRequest(attempt=attempt()))
     (known,) = shard.apply(query)

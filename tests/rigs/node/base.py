@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
@@ -39,6 +39,7 @@ CONFIG = Config(
     listen_replica=Address("h", 1),
     listen_client=Address("h", 2),
     listen_http=Address("h", 3),
+    require_tls=False,
 )
 MEMBERS = tuple(Member(f"n{i}", Address(f"n{i}", 7501), Address(f"n{i}", 7401)) for i in range(1, 6))
 
@@ -64,7 +65,7 @@ class OtherNodes:
         self.has_written = True
         """Whether the requests have left this node."""
 
-    def send(self, node: str, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel | None:
+    def request(self, node: str, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel | None:
         if node in self.disconnected:
             return None
         sent = Sent(call, node, on_reply, relay)
@@ -111,6 +112,7 @@ def connect(
         members=MEMBERS,
         listen_client=Address(node, 7401),
         listen_replica=Address(node, 7501),
+        require_tls=False,
         limits=gateway._limits,
     )
     addresses = {member.node: str(member.client_address) for member in MEMBERS}

@@ -8,6 +8,8 @@ from errno import EIO
 from random import Random
 from typing import TypeVar
 
+from ostraka_server.disk.directory.disk_reserve import FreeSpace
+from ostraka_server.disk.files_in_use import FilesInUse
 from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.paxos.formation import Announcement
 from tests.disk.log.memory import MemoryDirectory
@@ -58,10 +60,12 @@ class Disk:
     """A `storage.Storage` in memory, whose contents remain available to the next process."""
 
     path = CONFIG.data_dir
+    free_bytes = FREE
 
     def __init__(self, image: bytes | None = None, after_job: Callable[[], object] = lambda: None) -> None:
         """`image` is the initial content of each store, and the runners call `after_job` after each job."""
         self._log = MemoryDirectory()
+        self.files = FilesInUse()
         self._image = image
         self._after_job = after_job
         self.factories: dict[int, MemoryFactory] = {}
@@ -80,8 +84,10 @@ class Disk:
         self.runners[name] = InlineRunner(self._after_job)
         return self.runners[name]
 
-    def free_bytes(self) -> int:
-        return FREE
+    def free_space(self) -> FreeSpace:
+        return FreeSpace(self.free_bytes)
+
+    async def watch_files(self, clock: object) -> None: ...
 
     def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> FormedRecord:
         return FormedRecord()

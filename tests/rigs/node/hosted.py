@@ -10,7 +10,7 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import open_log
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.notices import NoticeBoard
 from tests.rigs.clocks import StoppedWall
 from tests.rigs.node.base import CONFIG as DEFAULTS
@@ -69,13 +69,13 @@ class HostedNode(Node):
 
     @classmethod
     async def started(cls, clock, disk=None):
-        """Return a node that leads all its groups, at the feature level for splits."""
+        """Return a node that leads all its groups, at the highest feature level."""
         node = cls(clock, disk)
         await node.start()
         await node.until(lambda: all(group.replica.serving for group in node.replicas.groups.values()))
-        if node.parent.group.machine.level < Level.SHARDS:
-            node.parent.group.proposer.raise_level(Level.SHARDS)
-            await node.until(lambda: node.parent.group.machine.level == Level.SHARDS)
+        if node.parent.group.machine.level < HIGHEST:
+            node.parent.group.proposer.raise_level(HIGHEST)
+            await node.until(lambda: node.parent.group.machine.level == HIGHEST)
         return node
 
     def create_log(self):

@@ -11,9 +11,9 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from ostraka._devcluster.ports import HOST, reserved
+from ostraka.testing._devcluster.ports import HOST, reserved
 from ostraka.v1 import access_pb2 as access
-from ostraka.v1.cluster_pb2 import EnableEtcdRequest
+from ostraka.v1.cluster_pb2 import EnableEtcdRequest, InitRequest
 from ostraka_server.config import Address, Config, Member
 from ostraka_server.node.endpoints import MachinePorts
 from ostraka_server.node.node import Node
@@ -51,6 +51,7 @@ async def guarded_node(directory: Path, engine: str, *changes: access.PolicyChan
         node = real_node(directory, rpc_engine=engine, listen_client=address, listen_etcd=Address(HOST, etcd))
         running = asyncio.create_task(node.run(MachinePorts(node)))
         try:
+            await _succeed(address, "/ostraka.v1.Cluster/Init", InitRequest())
             await _succeed(address, CHANGE_POLICY, policy)
             await _succeed(address, "/ostraka.v1.Cluster/EnableEtcd", EnableEtcdRequest(prefix=ETCD_PREFIX))
             yield node.config

@@ -11,7 +11,7 @@ from typing import Any, cast
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from ostraka.clock import SystemWallClock
+from ostraka._util.clock import SystemWallClock
 from ostraka.v1.access_pb2 import Token, User
 from ostraka.v1.cluster_pb2 import CallSample
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -163,7 +163,7 @@ class MeteredNode(HostedNode):
                 roster=self.roster,
                 board=self.board,
             ),
-            QuotaKeeper(self.replicas.local, executor, control.upgrade, self.roster, self.clock, Random(0)),
+            QuotaKeeper(self.replicas.local, executor, self.roster, self.clock, Random(0)),
         )
         metric_definitions.show_serving(self.metrics, self.serving)
 

@@ -13,7 +13,7 @@ from math import inf
 
 import pytest
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
 from ostraka_server.gateway.executor import Shortage
@@ -34,7 +34,7 @@ LIMITS = Limits(calls_in_flight_max=3, default_timeout_ms=2000, timeout_ms_max=4
 CLUSTER = 0xC1
 PAXOS = PaxosConfig(heartbeat_s=0.1, election_timeout_s=1.0)
 ELECTED_S = 10.0
-"""The groups' time when the test's clock starts. By then, a sole replica has started its election."""
+"""The age of a new group. By then, a sole replica has started its election."""
 
 
 class SteppedNode(Node):
@@ -62,9 +62,6 @@ class SteppedNode(Node):
             parent = self.groups[self.local.table.layout.shard_of(key).group]
             assert parent.proposer.split(max(self.groups) + 1, key)
 
-    def _now(self) -> float:
-        return self.clock.now() + ELECTED_S
-
     def flush(self, number: int) -> None:
         """Write all applied changes of a group to its store."""
         delta = self.groups[number].machine.begin_flush()
@@ -90,7 +87,7 @@ class SteppedNode(Node):
         group = self.groups[number]
         script = self._scripts[number]
         due = group.proposer.writes.due  # Skip the batching delay.
-        script.now = self._now() if due == inf else max(self._now(), due)
+        script.now = self.clock.now() if due == inf else max(self.clock.now(), due)
 
         had_work = bool(script.turn()) or group.step_scans()
         if group.applier.is_paused_at_split:
@@ -121,7 +118,8 @@ class SteppedNode(Node):
             state=base.state,
             durable=Durable(decided_through=slot),
             base_slot=slot,
-            now=self._now,
+            now=self.clock.now,
+            created_at=self.clock.now() - ELECTED_S,
             clock=self.clock if self._has_timers else None,
             host=host,
             replies=ReplyBuilder(cluster=77, shard=number, node="n1", range_bytes_max=range_bytes_max),
@@ -129,7 +127,7 @@ class SteppedNode(Node):
         self._bases[number] = base
 
         script = self._scripts[number] = Script(group)
-        script.now = self._now()
+        script.now = self.clock.now()
         while not group.replica.serving:
             script.turn()
         if group.machine.level < level:

@@ -9,10 +9,10 @@ import asyncio
 import random
 from dataclasses import dataclass, field
 
+from ostraka._transport import TransportError
+from ostraka._util.clock import Clock
 from ostraka.aio import Client
-from ostraka.clock import Clock
 from ostraka.errors import Status, to_wire
-from ostraka.transport import TransportError
 from ostraka.v1 import cluster_pb2, common_pb2, kv_pb2, session_pb2
 from ostraka.v1.exchange_pb2 import BatchResponse, Call, Command, Error, ExchangeRequest, ExchangeResponse, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, Event
@@ -176,7 +176,7 @@ class FakeCluster:
     """Nodes n1, n2, ... at a1:1, a2:1, ...; n1 leads shard 1, which holds every key. This is the `Transport`."""
 
     def __init__(self, size: int = 3, *, lease_left_s: float = 3600.0, has_membership: bool = False) -> None:
-        """Without `has_membership`, the nodes reject the membership RPCs, as those of an older release do."""
+        """Without `has_membership`, the nodes do not implement the membership RPCs."""
         self.nodes: list[FakeNode] = []
         for number in range(1, size + 1):
             self.add_node(f"n{number}")
@@ -199,8 +199,6 @@ class FakeCluster:
         """The replies to the writes of each registered client, by sequence number."""
         self.fails: Error | None = None
         """The error with which TransferLeader fails."""
-        self.feature_level: int | None = 5
-        """None imitates a release without feature levels."""
         self.refreshes = 0
         self.zones: dict[str, str] = {}
         """The zones of the nodes that have one."""
@@ -244,6 +242,8 @@ class FakeCluster:
         header = common_pb2.ResponseHeader(cluster=self.id, shard=self.shard, node=node)
         handler = getattr(self, f"_{command.WhichOneof('request')}")
         reply = handler(command, header)
+        if reply.HasField("error"):
+            return reply
 
         header.revision = self.revision
         response = getattr(reply, reply.WhichOneof("result"))
@@ -284,10 +284,8 @@ class FakeCluster:
                 shard.replica_nodes.extend(n.name for n in self.nodes if n.votes)
                 shard.leader_address = self.named(self.leader).address if self.leader else ""
                 return cluster_pb2.ShardsResponse(header=header, layout=1, shards=[shard]).SerializeToString()
-            case "FinishUpgrade" if self.feature_level is not None:
-                return cluster_pb2.FinishUpgradeResponse(
-                    header=header, feature_level=self.feature_level
-                ).SerializeToString()
+            case "FinishUpgrade":
+                return cluster_pb2.FinishUpgradeResponse(header=header, feature_level=5).SerializeToString()
             case "TransferLeader":
                 if self.fails is not None:
                     raise TransportError(self.fails)
@@ -377,6 +375,10 @@ class FakeCluster:
             for operation in command.txn.then:
                 response.responses.add(put=self._put(Command(put=operation.put), header).put)
         return Reply(txn=response)
+
+    def _reserve(self, command: Command, header: common_pb2.ResponseHeader) -> Reply:
+        """Reject the request permanently, so that the transaction continues without a reservation."""
+        return Reply(error=to_wire(Status.INVALID_ARGUMENT, "no reservations", surely_not_done=True))
 
     def _range(self, command: Command, header: common_pb2.ResponseHeader) -> Reply:
         request = command.range

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from ostraka.transport import EXCHANGE, TransportError
+from ostraka._transport import EXCHANGE, TransportError
 from ostraka.v1.exchange_pb2 import Call, Reply
 from tests.rigs.transport.cluster import FakeCluster, FakeNode
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ostraka.transport import TransportError
+from ostraka._transport import TransportError
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka.v1.exchange_pb2 import Error

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from ostraka._transport import Stream, TransportError
 from ostraka.errors import Status
-from ostraka.transport import Stream, TransportError
 from ostraka.v1.exchange_pb2 import Error
 
 
 class Wire:
-    """An `ostraka.transport.Transport` that records unary calls, responds with `response`, and rejects streams."""
+    """An `ostraka._transport.Transport` that records unary calls, responds with `response`, and rejects streams."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, str, bytes]] = []

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ostraka._transport import TransportError
 from ostraka.errors import Status, to_wire
-from ostraka.transport import TransportError
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Call, Reply
 

@@ -93,6 +93,13 @@ def filled() -> Script:
     return script
 
 
+@pytest.fixture
+def without_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a new leader compact without waiting for the holds of its predecessor."""
+    monkeypatch.setattr("ostraka_server.shard.checkpoint.compaction.NEW_LEADER_GRACE_S", 0.0)
+
+
+@pytest.mark.usefixtures("without_grace_period")
 @virtual_time
 async def test_a_leader_proposes_a_compaction(clock: VirtualClock) -> None:
     script = filled()
@@ -136,6 +143,7 @@ def test_history_above_its_size_limit_is_cut_to_90_percent(after: int, bytes_max
     assert excess_through(parts, after, bytes_max) == expected
 
 
+@pytest.mark.usefixtures("without_grace_period")
 @pytest.mark.parametrize(
     ("through", "overrides_holds", "revision", "was_held"),
     [(3, False, 4, False), (8, False, 6, False), (8, True, 9, True), (99, True, 11, True)],

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from random import Random
 
 import pytest
@@ -14,8 +16,8 @@ from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.shard.checkpoint import reclaimer
 from tests.simulation.stack.helpers.consistency_checks import check, findings, flushed
 from tests.simulation.stack.helpers.membership import replace_node
-from tests.simulation.stack.helpers.upgrades import replace
-from tests.simulation.stack.simulator.cluster import Cluster, Scenario, SimulatedClient, run
+from tests.simulation.stack.helpers.upgrades import at_first_level
+from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.simulator.disk import PLENTY
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.workloads.background import Load
@@ -37,21 +39,23 @@ def slow_conversions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reclaimer, "PAUSE_S", 0.2)
 
 
-def before_the_upgrade_is_finished(scenario: Scenario) -> None:
-    """Run a scenario on upgraded nodes, whose stores have `ROWS` and an old version of each in the inline layout."""
+def with_old_stores(scenario: Callable[[Cluster, Callable[[], None]], Awaitable[None]]) -> None:
+    """Run a scenario on stores that have `ROWS` and an old version of each in the inline layout.
+
+    The leaders raise the feature level, which begins the conversion, only after the scenario has called `upgrade`.
+    """
 
     async def prepared(cluster: Cluster) -> None:
         client = cluster.client()
         await asyncio.gather(*(client.put(key, b"old") for key in ROWS))
         await asyncio.gather(*(client.put(key, value) for key, value in ROWS.items()))
-        for host in cluster.nodes:
-            await replace(cluster, host)
-        await cluster.sleep(1.0)
         await flushed(cluster)
         assert all(shard(host).store.unconverted_rows == len(ROWS) for host in cluster.nodes)
-        await scenario(cluster)
+        await scenario(cluster, old_data.close)
 
-    run(prepared, older_releases=True, store=Store(flush_interval_ms=200, cache_bytes=0), check=Check(interval_ms=0))
+    with ExitStack() as old_data:
+        old_data.enter_context(at_first_level())
+        run(prepared, store=Store(flush_interval_ms=200, cache_bytes=0), check=Check(interval_ms=0))
 
 
 def shard(host: Host) -> HostedGroup:
@@ -78,10 +82,10 @@ async def verify(cluster: Cluster, client: SimulatedClient) -> None:
 @pytest.mark.parametrize("loses_power", [False, True])
 @pytest.mark.parametrize("step", range(STEPS + 1))
 def test_a_node_is_killed_at_every_step_of_a_conversion(step: int, loses_power: bool) -> None:
-    async def scenario(cluster: Cluster) -> None:
+    async def scenario(cluster: Cluster, upgrade: Callable[[], None]) -> None:
         client, victim = cluster.client(), cluster.followers[0]
         store, left = shard(victim).store, len(ROWS) - step * STEP_ROWS
-        finishing = asyncio.create_task(client.finish_upgrade())
+        upgrade()
         while not (store.level > 4 and store.unconverted_rows <= left):
             await cluster.sleep(0.0001 if step == 0 else 0.01)
         assert store.unconverted_rows == left
@@ -89,11 +93,10 @@ def test_a_node_is_killed_at_every_step_of_a_conversion(step: int, loses_power: 
             victim.disk.lose_power(Random(step))
         victim.kill()
         victim.start()
-        await finishing
         await verify(cluster, client)
         assert shard(victim).sink.installed == 0
 
-    before_the_upgrade_is_finished(scenario)
+    with_old_stores(scenario)
 
 
 @pytest.mark.deep
@@ -101,9 +104,9 @@ def test_a_conversion_runs_under_load_with_a_split_and_a_node_replacement(monkey
     monkeypatch.setattr(MemoryFactory, "thresholds", MemoryFactory.thresholds._replace(step_bytes=1))
     monkeypatch.setattr(reclaimer, "PAUSE_S", 0.5)
 
-    async def scenario(cluster: Cluster) -> None:
+    async def scenario(cluster: Cluster, upgrade: Callable[[], None]) -> None:
         client, leaving = cluster.client(timeout=20.0), cluster.followers[0]
-        await client.finish_upgrade()
+        upgrade()
         async with Load(cluster, callers=2) as load:
             await cluster.until(lambda: 0 < shard(leaving).unconverted_keys < len(ROWS), 20.0)
             await cluster.until(lambda: cluster.watch.membership.directory.version > 0, 5.0)
@@ -114,16 +117,16 @@ def test_a_conversion_runs_under_load_with_a_split_and_a_node_replacement(monkey
             await verify(cluster, client)
         await load.check()
 
-    before_the_upgrade_is_finished(scenario)
+    with_old_stores(scenario)
 
 
 @pytest.mark.deep
 def test_a_full_disk_postpones_a_conversion_and_replicas_with_different_layouts_agree() -> None:
-    async def scenario(cluster: Cluster) -> None:
+    async def scenario(cluster: Cluster, upgrade: Callable[[], None]) -> None:
         client, full = cluster.client(), cluster.followers[0]
         full.fill_disk()
         await cluster.sleep(2.0)
-        await client.finish_upgrade()
+        upgrade()
         await cluster.until(lambda: all(is_converted(host) for host in cluster.nodes if host is not full), 10.0)
         status = (await client.status(full.address)).replicas[FIRST_GROUP]
         assert (status.unconverted_keys, status.conversion_waits_for) == (len(ROWS), "free disk space")
@@ -143,4 +146,4 @@ def test_a_full_disk_postpones_a_conversion_and_replicas_with_different_layouts_
         full.disk.fill(PLENTY)
         await verify(cluster, client)
 
-    before_the_upgrade_is_finished(scenario)
+    with_old_stores(scenario)

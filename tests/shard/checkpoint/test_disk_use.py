@@ -32,6 +32,7 @@ def test_space_is_returned_after_a_delete_and_a_compaction(tmp_path):
         await node.call(delete(b"a", b"zz"))
         await node.parent.flusher.flush()
         assert node.disk.store(FIRST_GROUP).size > DATA_BYTES
+        await node.call(put(b"later", b""))  # A compaction keeps the versions that ended at its own revision.
         await node.call(compact(node.parent.group.machine.revision))
         await clock.sleep(20.0)
         assert node.disk.store(FIRST_GROUP).size < DATA_BYTES / 10

@@ -106,7 +106,8 @@ def test_a_copy_that_fills_the_only_link_of_a_quorum_causes_no_election_and_no_l
             assert not lost
         assert leader.up.replicas.hosted[FIRST_GROUP].source.sent_bytes == copy.sink.received_bytes
 
-    run(scenario, distance=Distance(0.12, 100 * MBIT, loss), **SETTINGS)
+    # Random losses cannot rule out an election, and a rare seed has one.
+    run(scenario, seed=1, distance=Distance(0.12, 100 * MBIT, loss), **SETTINGS)
 
 
 def test_the_comparison_of_a_new_replica_needs_few_round_trips(monkeypatch):

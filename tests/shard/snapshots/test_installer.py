@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import AsyncMock
 
-from ostraka_server.disk.store import Image, MemoryFactory, Owner, Store, complete, take
+from ostraka_server.disk.store import ConnectionFactory, Image, MemoryFactory, Owner, Store, complete, take
 from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.shard.snapshots.installer import Installer
@@ -29,7 +29,7 @@ class Replacing:
         self.done: list[str] = []
         self.factory = MemoryFactory(saved=lambda image: self.done.append("replace"))
         self.group = new_group()
-        store = self._open()
+        store = self._open(self.factory)
         runner = InlineRunner()
         self.flusher = Flusher(self.group.applier, store, runner, clock, 1.0, 100)
         self.installer = Installer(
@@ -55,8 +55,8 @@ class Replacing:
         assert complete(image, digest, OWNER)
         return image
 
-    def _open(self) -> Store:
-        self.store = Store.open(self.factory, OWNER)
+    def _open(self, factory: ConnectionFactory) -> Store:
+        self.store = Store.open(factory, OWNER)
         return self.store
 
     async def _truncated(self, group: int, base: int) -> None:

@@ -17,7 +17,6 @@ from tests.simulation.stack.injectors.slow_copies import large_stores
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator import cluster as simulated
 from tests.simulation.stack.simulator.cluster import KiB
-from tests.simulation.stack.simulator.older_release import remove_copy_hints
 from tests.simulation.stack.simulator.sites import Distance
 
 pytestmark = [pytest.mark.simulation, pytest.mark.deep]
@@ -223,10 +222,6 @@ def lagging(cluster):
         host.up.group.replica.lag.applied_through = lambda: 1
 
 
-def older_leader(cluster):
-    cluster.must_lead.up.node.board.listeners.append(remove_copy_hints)
-
-
 def leader_without_room(cluster):
     cluster.must_lead.leave_disk_space(spare_bytes=LOG.retain_bytes - 1)
 
@@ -237,7 +232,6 @@ OBSTACLES = {
     "earlier epoch": reporting(epoch=1),
     "distant": distant,
     "lagging": lagging,
-    "older leader": older_leader,
     "leader without room": leader_without_room,
 }
 
@@ -254,42 +248,6 @@ def test_a_new_replica_prefers_a_follower_only_if_that_is_suitable(obstacle):
             assert (await until_copying(cluster) is leader) == (obstacle != "none")
 
     run(scenario, size=4, distance=Distance(0.001))
-
-
-def test_a_new_leader_of_an_older_release_costs_at_most_one_more_snapshot():
-    async def scenario(cluster, client):
-        older = cluster.followers[1]
-        older.up.node.board.listeners.append(remove_copy_hints)
-        delay(cluster, "verification", 8.0)
-        async with writing(cluster):
-            receiver = await lagging_voter(cluster, client)
-            await until_copying(cluster)
-            await cluster.sleep(2.0)
-            await client.transfer_leader(FIRST_GROUP, older.name)
-            await until_current(cluster, receiver, 10.0)
-            assert taken(cluster) <= 2
-
-    run(scenario)
-
-
-def test_a_receiver_whose_notices_name_no_slot_needs_one_snapshot_and_causes_no_election():
-    """A receiver before 0.7 depends on the entries that the source keeps for its own snapshot."""
-
-    async def scenario(cluster, client):
-        ballot = cluster.must_lead.up.group.replica.ballot
-        for host in cluster.nodes:
-            host.up.node.board.listeners.append(remove_copy_hints)
-        delay(cluster, "verification", 8.0)
-
-        async with writing(cluster):
-            receiver = await move(cluster, client)
-            await cluster.until(lambda: hosted(receiver) and hosted(receiver).sink.installed, 12.0)
-            assert cluster.must_lead.up.group.replica.ballot == ballot
-
-            await until_current(cluster, receiver, 10.0)
-            assert (taken(cluster), hosted(receiver).sink.installed) == (1, 1)
-
-    run(scenario, size=4)
 
 
 @pytest.mark.parametrize("reason", ["the disk fills", "the receiver dies", "the receiver hangs"])

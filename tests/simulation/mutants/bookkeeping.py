@@ -8,12 +8,12 @@ from typing import Any
 from unittest.mock import patch
 from weakref import WeakKeyDictionary
 
-from ostraka._calls.batcher import Batcher, Read
-from ostraka._calls.writer import Writer
+from ostraka._core.calls.batcher import Batcher, Read
+from ostraka._core.calls.writer import Writer
+from ostraka._protocol.values import KeyValue
+from ostraka._transport.connection import Connection
 from ostraka.errors import OutcomeUnknown
-from ostraka.transport.connection import Connection
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka.values import KeyValue
 from ostraka_server.api.v1.exchange_service import _ExchangeStream
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.unsent import ResponseBacklog

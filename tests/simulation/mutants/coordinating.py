@@ -3,9 +3,9 @@
 from collections.abc import Collection
 from unittest.mock import patch
 
-from ostraka.recipes import barrier, registration, rwlock
-from ostraka.recipes.line import Contention
-from ostraka.recipes.semaphore import Semaphore
+from ostraka._aio.recipes import barrier, registration, rwlock
+from ostraka._aio.recipes.line import Contention
+from ostraka._aio.recipes.semaphore import Semaphore
 from ostraka.txn import exists
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 from unittest.mock import patch
 
-from ostraka._calls.write_buffer import WriteBuffer
+from ostraka._aio.transactions.write_buffer import WriteBuffer
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Operation
 from ostraka_server.machine import machine, sessions

@@ -3,9 +3,9 @@
 from math import inf
 from unittest.mock import patch
 
-from ostraka._calls.batcher import Batcher
-from ostraka._leases.validity import Validity
-from ostraka._shared.priorities import Priority
+from ostraka._core.calls.batcher import Batcher
+from ostraka._core.leases.validity import Validity
+from ostraka._protocol.priorities import Priority
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.lease.locks import Lock, Locks
 from ostraka_server.shard.proposals import PendingWrites
@@ -39,7 +39,7 @@ def lease_clock_not_started():
 
 
 def one_lease_delays_all():
-    """During a large delete, a renewal waits if an unapplied write may end any of its leases, as in release 0.5."""
+    """During a large delete, a renewal waits if an unapplied write may end any of its leases."""
     original = EarlyRenewals._predict
 
     def predict(self, *arguments):
@@ -50,12 +50,12 @@ def one_lease_delays_all():
 
 
 def proposed_renewal_waits():
-    """A renewal that was proposed just behind a large delete waits for it, as in release 0.5."""
+    """A renewal that was proposed just behind a large delete waits for it."""
     return [patch.object(PendingWrites, "decided", lambda self, through: ())]
 
 
 def renewal_shares_a_batch():
-    """An explicit renewal shares a batch with writes of data, as in release 0.5."""
+    """An explicit renewal shares a batch with writes of data."""
 
     async def renew(self, command, key, timeout):
         return await self._writes[Priority.NORMAL].call((key, command), key, timeout)
@@ -74,7 +74,7 @@ def short_leases_wait_too():
 
 
 def late_response_shortens_lease():
-    """A response that has waited for a large delete replaces those of later renewals, as in release 0.5."""
+    """A response that has waited for a large delete replaces those of later renewals."""
     original = Validity.record_renewal
 
     def record_renewal(self, sent_at, *arguments, **options):

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import patch
 
-from ostraka._client.core import Core
-from ostraka.recipes.queue import ack_requests
-from ostraka.recipes.queue import claims as queue_claims
-from ostraka.recipes.queue import moves as queue_moves
-from ostraka.recipes.queue import puts as queue_puts
-from ostraka.recipes.queue.keys import Keys
-from ostraka.transactions import Transaction
+from ostraka._aio.queue import ack_requests
+from ostraka._aio.queue import claims as queue_claims
+from ostraka._aio.queue import moves as queue_moves
+from ostraka._aio.queue import puts as queue_puts
+from ostraka._aio.transactions.transaction import Transaction
+from ostraka._core.state.core import Core
+from ostraka._protocol.queue_keys import Keys
+from ostraka._protocol.values import TxnResult
 from ostraka.txn import Compare, Delete, Txn, exists
-from ostraka.values import TxnResult
 from tests.simulation.mutants.mutant import Patches
 
 

@@ -30,6 +30,7 @@ from tests.simulation.mutants import (
     running_ahead,
     sealing,
     serving,
+    snapshotting,
     splitting,
     upkeep,
     validating,
@@ -48,6 +49,11 @@ from tests.simulation.stack.scenarios.prepared_split import write_during_the_cop
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
 from tests.simulation.stack.scenarios.shared_reads import read_all_shards_after_each_write
 from tests.simulation.stack.scenarios.shortest_lease import hold_the_shortest_lease
+from tests.simulation.stack.scenarios.skewed_snapshots import (
+    read_snapshots,
+    write_in_order_during_a_read,
+    write_what_was_read_during_a_read,
+)
 from tests.simulation.stack.scenarios.slow_child import seal_before_the_copy, stop_before_the_copy
 from tests.simulation.stack.scenarios.unsynced_snapshot import power_loss_after_a_snapshot
 
@@ -96,6 +102,11 @@ def _deleting(invariants: str, bug: Callable[[], Patches], script: Callable[[int
 def _spreading(bug: Callable[[], Patches]) -> Mutant:
     """A bug in how the SDK balances reads."""
     return Mutant(frozenset(("C13",)), bug, frozenset(), None, "spread")
+
+
+def _snapshotting(invariants: str, bug: Callable[[], Patches]) -> Mutant:
+    """A bug that makes a read of several shards no snapshot."""
+    return Mutant(frozenset(invariants.split()), bug, frozenset(), None, "txns", read_snapshots)
 
 
 def _committing(number: int | None, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
@@ -342,6 +353,16 @@ MUTANTS: dict[str, Mutant] = {
     "late reads share a result": replace(
         _committing(None, committing.late_reads_share_a_result), script=read_all_shards_after_each_write
     ),
+    "late parts ignored": _snapshotting("S1", snapshotting.late_parts_ignored),
+    "resolves without time": _snapshotting("S1 S2", snapshotting.resolves_without_time),
+    "seen times forgotten": replace(
+        _snapshotting("S4", snapshotting.seen_times_forgotten), script=write_in_order_during_a_read
+    ),
+    "caches not held back": _snapshotting("S1 S2", snapshotting.caches_not_held_back),
+    "commits without time": replace(
+        _snapshotting("S2", snapshotting.commits_without_time), script=write_what_was_read_during_a_read
+    ),
+    "cut in the past": _snapshotting("S3", snapshotting.cut_in_the_past),
     "skipped members applied": _committing(None, batching.skipped_members_applied),
     "members overlap": _committing(None, batching.members_overlap),
     "increments not saved": replace(_counting(counting.increments_not_saved), script=resend_increments),

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import patch
 
-from ostraka._calls import writer
-from ostraka._calls.writer import Writer
+from ostraka._core.calls import writer
+from ostraka._core.calls.writer import Writer
 from ostraka.errors import Aborted, OutcomeUnknown
 from ostraka.v1.common_pb2 import RESERVED
 from ostraka.v1.exchange_pb2 import Reply
@@ -55,7 +55,7 @@ def commits_do_not_yield() -> Patches:
 
 
 def loser_keeps_its_keys() -> Patches:
-    """A transaction that keeps losing to plain writes holds its keys until its timeout, as in release 0.5."""
+    """A transaction that keeps losing to plain writes holds its keys until its timeout."""
     return [patch.object(ReservationQueues, "has_waiters", lambda self, place: False)]
 
 

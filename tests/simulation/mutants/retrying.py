@@ -7,7 +7,7 @@ from typing import Any
 from unittest.mock import patch
 from weakref import WeakKeyDictionary
 
-from ostraka._calls.writer import Writer
+from ostraka._core.calls.writer import Writer
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.machine.sessions import Session, Sessions

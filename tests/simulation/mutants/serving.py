@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from unittest.mock import patch
 
-from ostraka._routing.nodes import Nodes
+from ostraka._core.routing.nodes import Nodes
 from ostraka.balancing import Endpoint
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import Heartbeat

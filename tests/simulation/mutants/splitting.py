@@ -97,8 +97,8 @@ def positions_guessed() -> Patches:
     """The position is read first, and the rows are then read at a later revision."""
     original = ranges._count_and_pin_revisions
 
-    async def look(scatter: Scatter, parts: Sequence[RangeRequest], response: RangeResponse) -> None:
-        await original(scatter, parts, response)
+    async def look(scatter: Scatter, request: RangeRequest, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
+        await original(scatter, request, parts, page)
         for part in parts:
             if part.revision >= WAKES_AT and not scatter.call.request.HasField("position"):
                 part.revision, part.strength = 0, LINEARIZABLE

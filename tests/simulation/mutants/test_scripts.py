@@ -11,10 +11,13 @@ from tests.tiers import quick_and_deep
 pytestmark = pytest.mark.simulation
 
 BUGS = [name for name, mutant in MUTANTS.items() if mutant.script is not None]
+SEEDS = range(3)
+"""A script that provokes a race loses it with a few seeds."""
 
 
 @pytest.mark.scaled
 @pytest.mark.parametrize("name", quick_and_deep(BUGS[:2], BUGS[2:]))
 def test_a_scripted_run_passes_without_its_seeded_bug_and_fails_with_it(name: str) -> None:
-    MUTANTS[name].script(0)
-    assert hunt(name, [0]).invariant in MUTANTS[name].invariants
+    kill = hunt(name, SEEDS)
+    assert kill.invariant in MUTANTS[name].invariants
+    MUTANTS[name].script(kill.seed)

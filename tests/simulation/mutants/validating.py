@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from unittest.mock import patch
 
-from ostraka._calls.batcher import Batcher
-from ostraka._client.enclosing import TransactionState
-from ostraka._client.read_set import ReadSet
-from ostraka.transactions import Transaction
+from ostraka._aio.enclosing import TransactionState
+from ostraka._aio.transactions.read_set import ReadSet
+from ostraka._aio.transactions.transaction import Transaction
+from ostraka._core.calls.batcher import Batcher
 from tests.simulation.mutants.mutant import Patches
 
 

@@ -7,10 +7,10 @@ from copy import deepcopy
 from typing import Any
 from unittest.mock import patch
 
-from ostraka._cache.mirror import Mirror
-from ostraka._client.delivery import Delivery
-from ostraka._feed.feed import Feed
-from ostraka.position import Position
+from ostraka._aio.cache.mirror import Mirror
+from ostraka._aio.watches.delivery import Delivery
+from ostraka._protocol.feed.feed import Feed
+from ostraka._protocol.position import Position
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
@@ -88,8 +88,8 @@ def fragment_ends_revision() -> Patches:
     """A response with only the first part of a revision reports that revision as complete."""
     original = responses.fill_changes
 
-    def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage) -> None:
-        original(response, query, ChangePage(page.changes, page.through + 1) if page.next_key else page)
+    def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage, machine: Machine) -> None:
+        original(response, query, ChangePage(page.changes, page.through + 1) if page.next_key else page, machine)
 
     return [patch.object(responses, "fill_changes", fill_changes)]
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.v1.access_pb2 import ACCESS_OFF
 from ostraka_server.admin.dispatcher import Dispatcher
 from ostraka_server.admin.rpc import Parts
@@ -37,6 +37,7 @@ _CONFIG = Config(
     data_dir=Path("unused"),
     members=MEMBERS,
     listen_client=Address("n1", 7401),
+    require_tls=False,
     listen_replica=Address("n1", 7501),
 )
 

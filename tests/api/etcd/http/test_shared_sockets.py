@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
 from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.api.grpc.policy import native_policy
 from ostraka_server.api.grpc.server import listen, new_server
@@ -113,9 +113,11 @@ async def test_a_certificate_identifies_its_user_and_must_pass_the_check_of_name
 @on_new_loop
 async def test_a_renewed_certificate_is_presented_to_http_1_clients(organization: Organization) -> None:
     context, host = context_of(organization, protocols=("http/1.1",)), "renewed-with-a-longer-name.example.com"
-    async with serving(organization.node("n1")) as (_, address):
+    certificates = organization.node("n1")
+    async with serving(certificates) as (_, address):
         assert await exchange(address, VERSION, context)
         organization.issue("n1", "nodes", host)
+        certificates.reload()
         reader, writer = await asyncio.open_connection(address.host, address.port, ssl=context, server_hostname=host)
         with closing(writer):
             writer.write(VERSION)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from ostraka.clock import BootClock
+from ostraka._util.clock import BootClock
 from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.api import PortTaken
 from ostraka_server.config import Address, Tls

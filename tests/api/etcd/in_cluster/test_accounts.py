@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from ostraka._shared.tokens import hash_of
-from ostraka.errors import NotUpgraded, Status
+from ostraka._protocol.tokens import hash_of
+from ostraka.errors import Status
 from ostraka.v1.access_pb2 import (
     ACCESS_AUDIT,
     ACCESS_OFF,
@@ -28,10 +28,7 @@ from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.access import editor, passwords
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.keyspace import signed
-from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.levels import Level
-from ostraka_server.machine import Machine
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.access_setup import (
     CHANGE_POLICY,
@@ -100,12 +97,6 @@ async def secured(cluster: Cluster) -> tuple[Host, Credentials]:
     ok(await natively(host, *new_user("ada", [AccessGrant(permission=ADMIN)]), PolicyChange(set_mode=ACCESS_ON)))
     cluster.token = ADA.token
     return host, await log_in(host, "root")
-
-
-def postpone_the_upgrade(patch: pytest.MonkeyPatch) -> None:
-    """Make a running node report the feature level of release 0.3."""
-    patch.setattr(Machine, "level", Level.ACCESS)
-    patch.setattr(Upgrade, "_decided_level", Level.ACCESS)
 
 
 def mode_of(host: Host) -> int:
@@ -392,17 +383,13 @@ def test_accounts_leave_space_for_admins(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.deep
-def test_a_backup_has_the_accounts_and_restoring_them_needs_their_level(tmp_path: Path) -> None:
+def test_a_backup_has_the_accounts(tmp_path: Path) -> None:
     async def back_up(cluster: Cluster) -> None:
         await secured(cluster)
         await create(cluster.client(), tmp_path / "backup")
 
     async def restore(cluster: Cluster) -> None:
         (host,), cluster.token = cluster.nodes, ADA.token
-        with pytest.MonkeyPatch.context() as patch:
-            postpone_the_upgrade(patch)
-            with pytest.raises(NotUpgraded, match=r"through etcd's API is available since 0\.4"):
-                await restore_into(cluster, tmp_path / "backup")
         await restore_into(cluster, tmp_path / "backup")
         app = await log_in(host, "app")
         ok(await etcd_call(host, "KV/Put", PUT, app))
@@ -411,13 +398,3 @@ def test_a_backup_has_the_accounts_and_restoring_them_needs_their_level(tmp_path
 
     run(back_up, size=1, etcd=True)
     run(restore, size=1, etcd=True)
-
-
-@pytest.mark.deep
-def test_no_account_is_stored_before_the_upgrade_is_finished(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await enable(cluster)
-        postpone_the_upgrade(monkeypatch)
-        assert fails(await auth(cluster.nodes[0], "RoleAdd", name="app"), Status.FAILED_PRECONDITION, "since 0.4")
-
-    run(scenario, size=1, etcd=True)

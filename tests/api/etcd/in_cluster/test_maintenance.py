@@ -11,6 +11,7 @@ from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.keyspace import member_id
 from ostraka_server.config import Placement
+from ostraka_server.disk.directory.disk_reserve import FreeSpace
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.etcd_rpcs import enable, etcd_call, is_error
@@ -59,7 +60,7 @@ def test_the_quota_is_the_size_at_which_the_described_replica_reaches_the_reserv
         await etcd_call(far, "KV/Put", PUT)
         for host in cluster.nodes:
             reserve = host.up.replicas.reserve
-            reserve._free = partial(int, reserve.needed_bytes + host.number * GiB)
+            reserve._free = partial(FreeSpace, reserve.needed_bytes + host.number * GiB)
         await cluster.sleep(3.0)
 
         free_gib = {}

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from ostraka._shared.etcd_prefix import PREFIX_KEY, VALUE_BYTES_MAX
+from ostraka._protocol.etcd_prefix import PREFIX_KEY, VALUE_BYTES_MAX
 from ostraka.backup.create import create_backup
 from ostraka.errors import ChangeRejected, DeadlineExceeded, InvalidRequest, RestoreRejected, TooLarge
 from ostraka.v1.exchange_pb2 import Command

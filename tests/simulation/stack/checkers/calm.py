@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from math import inf
 
-from ostraka_server.levels import Level
+from ostraka_server.levels import MINIMUM
 from tests.simulation.stack.checkers.health import VISIBLE, Health
 from tests.simulation.stack.checkers.liveness import SAMPLE_S
 from tests.simulation.stack.simulator.cluster import Cluster
@@ -61,7 +61,7 @@ class Calm:
         ballots = []
         for number in cluster.watch.groups:
             leader = cluster.leader_of(number)
-            if leader is None or (group := leader.up.replicas.groups[number]).machine.level < Level.RESERVATIONS:
+            if leader is None or (group := leader.up.replicas.groups[number]).machine.level < MINIMUM:
                 return None
             ballots.append(group.replica.ballot)
         return majority, tuple(ballots)

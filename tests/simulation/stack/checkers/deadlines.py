@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from ostraka._routing.retries import BACKOFF_MAX_S
+from ostraka._core.routing.retries import BACKOFF_MAX_S
 from ostraka.errors import OstrakaError, OutcomeUnknown
 from ostraka.v1.common_pb2 import COMPACTED, EXPIRED, INVALID, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Reply

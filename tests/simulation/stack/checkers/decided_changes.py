@@ -18,9 +18,9 @@ from unittest.mock import patch
 
 from google.protobuf.message import Message
 
+from ostraka._protocol.values import Event, KeyValue
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import LeasedPutRequest
-from ostraka.values import Event, KeyValue
 from ostraka_server.levels import Level
 from ostraka_server.machine.entry import decode_entry
 from ostraka_server.machine.state_digest import StateDigest

@@ -16,7 +16,8 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from ostraka.transport.connection import Connection
+from ostraka._transport.connection import Connection
+from ostraka._util.public import defining_module
 from ostraka_server.config import Limits
 from tests.audit import fields
 from tests.simulation.stack.checkers.health import Health
@@ -46,7 +47,6 @@ KEPT: Mapping[str, Set[str]] = {
     },
     "peers.rpc.RpcClient": {"_node", "_last_id"},
     "peers.rpc.RpcServer": {"_last_id"},
-    "peers.legacy.LegacyAdapter": {"_levels", "_addresses", "_nonce"},
     "api.v1.exchange_service.ExchangeService": {
         "streams",
         "_open",
@@ -81,13 +81,13 @@ KEPT: Mapping[str, Set[str]] = {
     "coordination.scatter.CallTasks": set(),
     "peers.send_queue.Reassembler": set(),
     # in clients, and between nodes
-    "_calls.batcher.Batcher": {"_writes"},  # It has the queues, which the next row covers.
-    "_calls.batcher._BatchQueue": {"_lane_top"},
-    "_calls.write_sessions.WriteSessions": {"_current", "_registrations", "_closed"},
-    "_calls.writer.Writer": set(),
-    "_calls.write_sessions.WriteSession": {"client", "shard", "key", "_next", "_lowest", "_slot"},
-    "transport.connection.Connection": {"address", "_expiry_at", "_retiring"},
-    "_leases.lease.Leasing": {"timeout", "holds", "name", "is_closed"},
+    "_core.calls.batcher.Batcher": {"_writes"},  # It has the queues, which the next row covers.
+    "_core.calls.batcher._BatchQueue": {"_lane_top"},
+    "_core.calls.write_sessions.WriteSessions": {"_current", "_registrations", "_closed"},
+    "_core.calls.writer.Writer": set(),
+    "_core.calls.write_sessions.WriteSession": {"client", "shard", "key", "_next", "_lowest", "_slot"},
+    "_transport.connection.Connection": {"address", "_expiry_at", "_retiring"},
+    "_core.leases.lease.Leasing": {"timeout", "holds", "name", "is_closed"},
 }
 """The classes that hold only pending work, with their exempt fields: times, names, settings and monotonic counters.
 
@@ -134,12 +134,12 @@ COUNTED: Mapping[str, Set[str]] = {
     "peers.send_queue.SendQueue": {"queued_bytes", "_lanes"},
     "peers.send_window.SendWindow": {"_marks"},
     # clients
-    "recipes.queue.dispatcher.Dispatcher": {"_combined_acks"},
-    "recipes.queue.single_puts._Counter": {"running_puts"},
+    "_aio.queue.dispatcher.Dispatcher": {"_combined_acks"},
+    "_aio.queue.single_puts._Counter": {"running_puts"},
     "balancing.Endpoint": {"in_flight"},
-    "_calls.failover.Failover": {"_attempts"},
-    "_calls.hedging.HedgedReads": {"_in_flight"},
-    "_calls.caller.ClusterCaller": {"_pauses"},
+    "_core.calls.failover.Failover": {"_attempts"},
+    "_core.calls.hedging.HedgedReads": {"_in_flight"},
+    "_core.calls.caller.ClusterCaller": {"_pauses"},
 }  # fmt: skip
 """The other classes that count pending work, with the fields that must be empty."""
 
@@ -268,7 +268,7 @@ def _reachable(unvisited: list[Any]) -> Iterator[object]:
 
 @cache
 def _is_visited(kind: type) -> bool:
-    module = kind.__module__
+    module = defining_module(kind)
     is_product = module.startswith("ostraka") and "_pb2" not in module
     return is_product and (name_of(kind) in KEPT or not module.startswith(_UNVISITED))
 
@@ -276,7 +276,7 @@ def _is_visited(kind: type) -> bool:
 @cache
 def name_of(kind: type) -> str:
     """Return the name of a class in the tables, which omits the top-level package."""
-    return f"{kind.__module__.partition('.')[2]}.{kind.__name__}"
+    return f"{defining_module(kind).partition('.')[2]}.{kind.__name__}"
 
 
 def _miscounted_streams(life: Life) -> dict[str, object]:

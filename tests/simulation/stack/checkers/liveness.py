@@ -6,8 +6,6 @@ Rule 2. Once every shard has one, each operation completes within `RESUME_S` plu
 
 Both bounds start again whenever the majority changes or one of its nodes is disturbed. An operation is one request
 of the SDK, such as a put, a page of a range, or the request for a lock. Waiting for a lock's holder is not one.
-Requests for leases and locks, and transactions with increments, are judged once a group supports them. Before that, the
-SDK may repeat one until its deadline, because it cannot tell an older cluster from a node whose feature level lags.
 
 The check only observes, so a seed has the same schedule with and without it.
 """
@@ -21,9 +19,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from ostraka.errors import OutcomeUnknown, Retryable
-from ostraka.txn import Increment
 from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.levels import Level
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Plan
 from tests.simulation.stack.checkers.health import VISIBLE, Health, Majority
@@ -58,7 +54,6 @@ JUDGED_WITH_LINK_DOWN = "liveness: operations judged with a link down"
 NOT_JUDGED = "liveness: operations not judged"
 
 OPERATIONS = "get", "read", "put", "delete", "count", "txn", "position", "compact"
-LEASE_OPERATIONS = "grant", "revoke", "write"
 
 
 @dataclass(slots=True, eq=False)
@@ -67,16 +62,8 @@ class _Operation:
     client: SimulatedClient
     began: float
     deadline: float
-    level: Level | None
-    """The feature level that the operation needs, unless every release supports it."""
     round_trips: int
     """The number of round trips between sites that are added to its bound."""
-
-
-def _level_of(method: str, options: dict[str, Any]) -> Level | None:
-    if method in LEASE_OPERATIONS:
-        return Level.LEASES
-    return Level.UPDATES if any(isinstance(each, Increment) for each in options.get("then", ())) else None
 
 
 class Liveness:
@@ -92,7 +79,6 @@ class Liveness:
         self._majority: Majority | None = None
         self._led_since = self._leaderless_since = inf
         self._failover_at = -inf
-        self._level_since = {Level.LEASES: inf, Level.UPDATES: inf}
         self._reachable_since: dict[SimulatedClient, float] = {}
         self._in_flight: dict[_Operation, None] = {}
         self._excused: list[tuple[float, float]] = []
@@ -147,8 +133,7 @@ class Liveness:
         async def timed(*arguments: Any, **options: Any) -> Any:
             now, seconds = self._cluster.now, client._core.seconds(options.get("timeout", timeout))
             round_trips = self._round_trips_of(method, options)
-            level = _level_of(method, options)
-            operation = _Operation(call.__qualname__, client, now, now + seconds, level, round_trips)
+            operation = _Operation(call.__qualname__, client, now, now + seconds, round_trips)
             self._in_flight[operation] = None
             try:
                 result = await call(*arguments, **options)
@@ -185,8 +170,6 @@ class Liveness:
     def _due(self, operation: _Operation) -> float:
         """Return the time by which the operation must complete, or infinity if rule 2 does not apply."""
         start = max(operation.began, self._reachable_since.get(operation.client, inf))
-        if operation.level is not None:
-            start = max(start, self._level_since[operation.level])
         distance = self._cluster.sites.usual
         travel_s = 0.0 if distance is None else operation.round_trips * distance.round_trip_s
         return min(max(start, self._led_since), start + self._election_s) + self._operation_s + travel_s
@@ -194,10 +177,6 @@ class Liveness:
     def _sample(self) -> None:
         self._timeline.after(SAMPLE_S, self._sample)
         now, majority = self._cluster.now, self._health.majority()
-        for level, since in self._level_since.items():
-            groups = (group for number in self._cluster.group_numbers for group in self._cluster.groups(number))
-            if since == inf and any(group.machine.level >= level for group in groups):
-                self._level_since[level] = now
         if any(start <= now <= end for start, end in self._excused):
             majority = None
         if majority != self._majority:

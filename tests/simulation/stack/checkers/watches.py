@@ -19,9 +19,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import Event, KeyValue
 from ostraka.errors import Compacted, NotUpgraded, Retryable
-from ostraka.position import Position
-from ostraka.values import Event, KeyValue
 from tests.simulation.stack.checkers.decided_changes import Change, ShardHistory, Stamp, row_after
 from tests.simulation.stack.checkers.lineages import Keys
 from tests.simulation.violation import Violation

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any
 
-from ostraka._shared.tokens import PREFIX, hash_of
+from ostraka._protocol.tokens import PREFIX, hash_of
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, AccessGrant, ChangePolicyRequest, ChangePolicyResponse, PolicyChange
 from ostraka.v1.common_pb2 import PERMISSION_DENIED, UNAUTHENTICATED
 from ostraka.v1.exchange_pb2 import Error

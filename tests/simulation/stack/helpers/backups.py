@@ -9,15 +9,15 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from ostraka._shared.row_hash import RowFields
+from ostraka._protocol.row_hash import RowFields
+from ostraka.backup._restore_steps import Steps
+from ostraka.backup._writer import BackupWriter
 from ostraka.backup.create import create_backup, create_stale_backup
 from ostraka.backup.model import Lease, Shard
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import Restored, restore
-from ostraka.backup.restore_steps import Steps
 from ostraka.backup.update import update_backup
 from ostraka.backup.verification import verify
-from ostraka.backup.writer import BackupWriter
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.clock import BEGIN_MS
 from tests.simulation.stack.simulator.cluster import Cluster

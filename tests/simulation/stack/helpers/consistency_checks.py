@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
-from ostraka._client.check import ShardCheck, check_shards
+from ostraka.backup._replica_checks import ShardCheck, check_shards
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka_server.config import Check, Placement, Store
 from ostraka_server.disk.store.layout import read_ledger

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka.transport import Method
+from ostraka._transport import Method
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient
 
 

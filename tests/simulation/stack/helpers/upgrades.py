@@ -1,9 +1,15 @@
-"""Starts clusters of older releases, and upgrades their nodes."""
+"""Starts clusters of the previous release or with older data, and upgrades their nodes."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.config import Placement
 from ostraka_server.levels import Level
+from ostraka_server.shard import proposals
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.cluster import LIMITS, LOG, PAXOS, STORE, Cluster, Scenario, configs
 from tests.simulation.stack.simulator.host import Host
@@ -13,7 +19,7 @@ from tests.simulation.trace import Trace
 
 
 def from_older_releases(scenario: Scenario, *, size: int = 3, placement: Placement | None = None) -> None:
-    """Run the scenario with nodes that support only the first feature level."""
+    """Run the scenario with nodes that imitate the previous release."""
     timeline = Timeline()
 
     async def live() -> None:
@@ -26,6 +32,13 @@ def from_older_releases(scenario: Scenario, *, size: int = 3, placement: Placeme
             cluster.end()
 
     loop.run(timeline, live(), adopt)
+
+
+@contextmanager
+def at_first_level() -> Iterator[None]:
+    """Keep all groups at the first feature level, so that the nodes write the data of the first release."""
+    with patch.object(proposals, "MINIMUM", Level.FIRST), patch.object(Upgrade, "_raise_if_due"):
+        yield
 
 
 async def until_upgraded(cluster: Cluster) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from random import Random
 
-from ostraka.transport import TransportError
+from ostraka._transport import TransportError
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
 from tests.simulation.stack.injectors.context import Scene, lasting

@@ -13,7 +13,7 @@ from functools import partial
 from random import Random
 
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
-from ostraka_server.disk.log import EntryDamaged, LogCorrupt, LogFailed, LogRefused
+from ostraka_server.disk.log import EntryDamaged, LogCorrupt, LogFailed, LogMissing, LogRefused
 from ostraka_server.disk.store import DiskFull, StoreError
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.membership.directory import State
@@ -39,7 +39,7 @@ SEEN_WITHIN_S = 0.05
 PENDING_SEEN_WITHIN_S = 0.5
 """The interval at which the operator looks for a wiped node among the pending ones."""
 
-REJECTIONS = (LogCorrupt, LogRefused, EntryDamaged, DirectoryRefused, FormationError, StoreError)
+REJECTIONS = (LogCorrupt, LogMissing, LogRefused, EntryDamaged, DirectoryRefused, FormationError, StoreError)
 """The errors with which a node rejects its data directory."""
 
 FAILURES = (LogFailed, OSError, DiskFull)

@@ -93,6 +93,10 @@ class Outages:
     def _cut_link(self, fault: Fault, random: Random) -> None:
         """Cut the link between the two nodes that lead the most shards."""
         hosts = [host for host in self._scene.hosts if host.serves]
+        if len(hosts) < 2:  # Splits have stopped the other nodes, which restart soon.
+            self._scene.timeline.after(0.1, partial(self._cut_link, fault, random))
+            return
+
         a, b = random.sample([host.number for host in sorted(hosts, key=_shards_led)[-2:]], 2)
         self._scene.fired(fault)
         links = [(a, b), (b, a)] if fault is Fault.RING else [(a, b)]

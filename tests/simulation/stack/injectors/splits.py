@@ -21,7 +21,7 @@ PREPARED = 0.7
 CANCELLED = 0.1
 """The same share for a short timeout, which ends before the preparation does."""
 UNPREPARED_NODES = 0.15
-"""The share of the nodes that make no copy for such a split, like a node of release 0.6."""
+"""The share of the nodes that make no copy for such a split ahead of it."""
 DISTURBED = 0.5
 """The share of those splits during whose preparation a node crashes or the leader changes, in runs with crashes."""
 

@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from ostraka.checking.calls import Stamps
+from ostraka.checking._calls import Stamps
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.gateway.shard_client import ShardClient
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards

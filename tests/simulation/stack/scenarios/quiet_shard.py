@@ -67,13 +67,11 @@ Writer = Callable[[bytes, float], Awaitable[Outcome]]
 class Case:
     api: Api
     outage: Outage
-    has_older_successor: bool = False
-    """Whether the successor ignores the slots that its followers report, as the releases before 0.7 do."""
 
     @property
     def decides_slots(self) -> bool:
         """Whether the former leader must learn the outcome of its slots."""
-        return self.outage is not Outage.BROKEN_LINK and not self.has_older_successor
+        return self.outage is not Outage.BROKEN_LINK
 
 
 def replace_the_leader(case: Case, seed: int) -> None:
@@ -102,8 +100,6 @@ async def _scenario(case: Case, cluster: Cluster) -> None:
     await must(cluster, "the shard has another leader", lambda: cluster.leader_of(shard) not in (None, former))
     successor = cluster.leader_of(shard)
     assert successor is not None
-    if case.has_older_successor:
-        successor.up.replicas.groups[shard].replica.leadership._fill_through = lambda *arguments: None
     if case.outage is Outage.BROKEN_LINK:
         cluster.wires.isolate([former.number], [successor.number], 60.0)
 

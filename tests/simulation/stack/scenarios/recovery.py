@@ -20,7 +20,7 @@ from random import Random, SystemRandom
 from typing import Any
 from unittest.mock import patch
 
-from ostraka.cli.commands.operations.recover import RECOVER
+from ostraka._cli.commands.operations.recover import RECOVER
 from ostraka.errors import ChangeRejected, OstrakaError, OutcomeUnknown, Retryable
 from ostraka.txn import Put
 from ostraka.v1.recovery_pb2 import RecoverRequest, RecoverResponse, RecoveryPlan

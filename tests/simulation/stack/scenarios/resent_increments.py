@@ -8,8 +8,8 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from ostraka._calls.writer import Writer
-from ostraka.checking.calls import Stamps
+from ostraka._core.calls.writer import Writer
+from ostraka.checking._calls import Stamps
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.workloads.counters import Counters
 from tests.simulation.violation import Violation

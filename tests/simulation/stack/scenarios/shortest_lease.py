@@ -5,7 +5,7 @@ The random tiers always have a load, so a delayed renewal soon finds an entry th
 
 from __future__ import annotations
 
-from ostraka._leases.copies import SHORTEST_TTL_MS
+from ostraka._core.leases.copies import SHORTEST_TTL_MS
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.violation import Violation
 

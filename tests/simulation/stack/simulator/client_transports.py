@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ostraka.transport import SHARDS
+from ostraka._transport import SHARDS
 from ostraka.v1.cluster_pb2 import ShardsResponse
 from tests.simulation.stack.simulator.process import Process
 from tests.simulation.stack.simulator.streams import ClientWire, Connection

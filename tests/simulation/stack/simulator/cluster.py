@@ -24,7 +24,6 @@ from ostraka.aio import Client
 from ostraka.v1.lock_pb2 import LockClient
 from ostraka_server.config import Access, Address, Check, Config, History, Limits, Log, Member, Paxos, Placement, Store
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
-from ostraka_server.levels import Level
 from ostraka_server.membership.directory import State
 from ostraka_server.shard.group import Group
 from tests.simulation.clock import Clock
@@ -138,6 +137,7 @@ def configs(
             listen_client=Address(name, CLIENT_PORT),
             listen_replica=Address(name, REPLICA_PORT),
             listen_http=Address(name, HTTP_PORT),
+            require_tls=False,
             paxos=paxos,
             log=log,
             store=store,
@@ -198,13 +198,12 @@ class Cluster:
         of: Iterable[Config],
         *,
         older_releases: bool = False,
-        older_level: int = Level.FIRST,
         late_syncs: bool = False,
     ) -> None:
-        """Start a founder for each config in `of`.
+        """Start a founder for each config in `of`, and let the first one run `ostraka init`.
 
-        With `older_releases`, they initially support only `older_level`. With `late_syncs`, each host has one of
-        `LATE_SHARES`.
+        With `older_releases`, they initially imitate the previous release. With `late_syncs`, each host has one
+        of `LATE_SHARES`.
         """
         seed = shifted(seed)
         self.trace = trace
@@ -224,7 +223,6 @@ class Cluster:
 
         founders = tuple(of)
         self._founders = len(founders)
-        self._older_level = older_level
         self._zones = list(dict.fromkeys(config.zone for config in founders))
         self._timeline = timeline
         self._seed = seed
@@ -237,7 +235,7 @@ class Cluster:
         for node in self.nodes:
             self.wires.add(node, node.address, node.name)
             node.older_release = older_releases
-            node.older_level = older_level
+        self.nodes[0].runs_init = True
         for node in self.nodes:
             node.start()
 
@@ -425,7 +423,6 @@ class Cluster:
         config = _located(template, hostname or name, others, **settings)
 
         host = self._host(number, config)
-        host.older_level = self._older_level  # A rollback installs the same release as on the founders.
         self._put_in_use(host)
         for listener in self.host_listeners:
             listener(host)

@@ -69,6 +69,8 @@ class Disk:
         self.seen_logs: dict[str, int] = {}
         self.known_peers = self.checks = self.access = self.events = ""
         self.free_bytes = PLENTY
+        self.log_free_bytes: int | None = None
+        """The free space of the log's own volume, or None if it has none."""
         self.slowness: dict[str, float] = {}
         self.sync_s = 0.0
         """The time that is added to each operation on the log, as on a throttled volume."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
@@ -15,12 +16,12 @@ from typing import Any, cast
 from ostraka_server.api.etcd.grpc_port import CONVENTIONS, services_of
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
 from ostraka_server.api.grpc.metered_stream import serve_metered
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.levels import Level
 from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.node.etcd_ports import etcd_api
 from ostraka_server.node.node import Node
@@ -50,6 +51,9 @@ from tests.simulation.stack.simulator.streams import Aborted, ClientWire, Exchan
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 from tests.simulation.violation import Violation
+
+INIT_PAUSE_S = 0.005
+INIT_TIMEOUT_S = 1.0
 
 
 class Host:
@@ -84,8 +88,9 @@ class Host:
         self.busy_s = 0.0
         """The mean CPU time that an event costs the host's processes."""
         self.older_release = False
-        """Whether the next process supports only `older_level`."""
-        self.older_level: int = Level.FIRST
+        """Whether the next process imitates the previous release."""
+        self.runs_init = False
+        """Whether an operator repeats `ostraka init` at this host. That ends once it belongs to a cluster."""
         self.watch = watch
         self._wires = wires
         self._timeline = timeline
@@ -347,7 +352,7 @@ class Life:
         self._host = host
         self._process = process
         self.node = process.call(Node, host.config, surroundings)
-        self.node.access.exposure = lambda: ""  # The simulated network has no TLS, and nobody can overhear it.
+        self.node.access.exposure = ""  # The simulated network has no TLS, and nobody can overhear it.
 
         # The node has no gRPC server, so the simulator takes the handlers from the interceptors.
         rpcs_max = host.config.limits.requests_allowed
@@ -362,12 +367,24 @@ class Life:
 
         self.older_release = host.older_release
         if self.older_release:
-            older_release.imitate(self.node, host.older_level)
+            older_release.imitate(self.node)
         repairs.forbid(self.node, host.watch, host._trace)
         hold_to_deadlines(process, self.node.gateway)
 
         self.running = process.start(self.node.run(self))
         self.running.add_done_callback(self._ended)
+        if host.runs_init:
+            process.start(self._init())
+
+    async def _init(self) -> None:
+        """Do what `ostraka init` does, without the client and its traffic."""
+        clock = self._process.clock
+        formed = self.node.handshake.formed
+        while not formed.is_set():
+            await clock.sleep(INIT_PAUSE_S)
+            with suppress(RequestFailed):
+                await self.node.founding.init(INIT_TIMEOUT_S)
+        self._host.runs_init = False
 
     @property
     def serving(self) -> Serving:
@@ -426,9 +443,7 @@ class Life:
         self._host.watch.membership.opened(self._host.label, self.node.roster)
         self._host.watch.begins(self._host.label, replicas)
         if self.older_release:
-            older_release.forbid_higher_levels(self._host.name, replicas.groups, self._host.older_level)
-            older_release.wait_for_own_syncs(replicas.driver)
-            older_release.coordinate_like_release_0_8(serving.transactions)
+            older_release.forbid_higher_levels(self._host.name, replicas.groups)
         replicas.driver.for_each_group(self._report_leadership)
         self._host.on_serve()
 

@@ -20,13 +20,13 @@ from ostraka_server.shard.budgets import ApplyBudget
 from tests.simulation.coverage import REACHED
 
 LOWERED: Mapping[str, tuple[int, int]] = {
-    "ostraka._calls.batcher.CALLS_MAX": (1, 5),
-    "ostraka._calls.batcher.CALL_BYTES_MAX": (0, 20),
-    "ostraka._leases.keepalive.RENEWED_TOGETHER_MAX": (1, 2),
-    "ostraka._calls.write_sessions.SPAN_MAX": (2, 20),
-    "ostraka.transport.connection.FRAME_BYTES_MAX": (10, 300),
-    "ostraka.transport.connection.FRAME_CALLS_MAX": (1, 4),
-    "ostraka.transport.connection.UNANSWERED_CALLS_MAX": (3, 30),
+    "ostraka._core.calls.batcher.CALLS_MAX": (1, 5),
+    "ostraka._core.calls.batcher.CALL_BYTES_MAX": (0, 20),
+    "ostraka._core.leases.keepalive.RENEWED_TOGETHER_MAX": (1, 2),
+    "ostraka._core.calls.write_sessions.SPAN_MAX": (2, 20),
+    "ostraka._transport.connection.FRAME_BYTES_MAX": (10, 300),
+    "ostraka._transport.connection.FRAME_CALLS_MAX": (1, 4),
+    "ostraka._transport.connection.UNANSWERED_CALLS_MAX": (3, 30),
     "ostraka_server.machine.lease.lessor.ENDED_MAX": (1, 2),
     "ostraka_server.machine.lease.leases.STALE_MAX": (0, 3),
     "ostraka_server.machine.lease.locks.FREE_MAX": (1, 2),

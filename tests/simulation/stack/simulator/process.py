@@ -134,7 +134,7 @@ def _nothing() -> None:
 
 
 class _Timer:
-    """See `ostraka.clock.Timer`."""
+    """See `ostraka._util.clock.Timer`."""
 
     __slots__ = ("_clock", "callback", "when")
 
@@ -152,7 +152,7 @@ class _Timer:
 
 
 class ProcessClock:
-    """The process's `ostraka.clock.Clock`, on the timeline."""
+    """The process's `ostraka._util.clock.Clock`, on the timeline."""
 
     def __init__(self, process: Process, timeline: Timeline, trace: Trace, clock: Clock) -> None:
         self.timers: dict[_Timer, None] = {}

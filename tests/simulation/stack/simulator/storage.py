@@ -12,6 +12,8 @@ from typing import Any, Protocol, TypeVar
 from zlib import crc32
 
 from ostraka_server.disk.directory.data_directory import REPLICA_ID_BITS
+from ostraka_server.disk.directory.disk_reserve import FreeSpace
+from ostraka_server.disk.files_in_use import FilesInUse
 from ostraka_server.disk.store import DiskFull, Image, MemoryFactory
 from ostraka_server.disk.store.snapshot import MemoryImage
 from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
@@ -101,6 +103,7 @@ class ProcessStorage:
         self.doing = "opening"
         """The name of the work in progress."""
         self.path = Path(process.name)
+        self.files = FilesInUse()
         self.disk = disk
         self.process = process
         self.timeline = timeline
@@ -172,8 +175,11 @@ class ProcessStorage:
         if self.process.alive and self.disk.free_bytes > 0:
             self.disk.events = text
 
-    def free_bytes(self) -> int:
-        return self.disk.free_bytes
+    def free_space(self) -> FreeSpace:
+        return FreeSpace(self.disk.free_bytes, self.disk.log_free_bytes)
+
+    async def watch_files(self, clock: object) -> None:
+        """Do nothing, because a test adds to `files.lost` itself."""
 
     def runner(self, name: str) -> ProcessRunner:
         return ProcessRunner(name, self)

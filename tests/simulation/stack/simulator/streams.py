@@ -1,4 +1,4 @@
-"""Simulated gRPC between clients and nodes, which replaces `ostraka.transport.grpc` and the server's contexts.
+"""Simulated gRPC between clients and nodes, which replaces `ostraka._transport.grpc` and the server's contexts.
 
 Every message is serialized and parsed. HTTP/2 itself is not simulated, but its ordering and its ways of ending a stream
 are.
@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import grpc
 
+from ostraka._transport import TransportError, http2
+from ostraka._transport.frames_pb2 import ExchangeRequest, ExchangeResponse
 from ostraka.errors import Status, to_wire
-from ostraka.transport import TransportError, http2
-from ostraka.transport.frames_pb2 import ExchangeRequest, ExchangeResponse
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.grpc.interceptor import lenient
 from tests.simulation.stack.simulator.process import Process, resolve
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tests.simulation.stack.simulator.network import Host, Wires
 
 SILENCE_TIMEOUT_S = 7.0
-"""Matches the keepalive of `ostraka.transport.grpc`: 5 s of silence, then 2 s without a response."""
+"""Matches the keepalive of `ostraka._transport.grpc`: 5 s of silence, then 2 s without a response."""
 
 WINDOW_BYTES = 4096
 """The flow-control window of a stream. It is smaller than gRPC's, to match the small responses.
@@ -84,7 +84,7 @@ class RpcContext:
 
 
 class ClientWire:
-    """A simulated process's implementation of `ostraka.transport.Transport`."""
+    """A simulated process's implementation of `ostraka._transport.Transport`."""
 
     def __init__(self, me: int, process: Process, wires: Wires) -> None:
         self._me = me
@@ -147,7 +147,7 @@ class ClientWire:
 
 
 class Connection:
-    """The client's end of an Exchange stream. See `ostraka.transport.Stream`."""
+    """The client's end of an Exchange stream. See `ostraka._transport.Stream`."""
 
     def __init__(self, me: int, process: Process, host: Host, wires: Wires, among: dict[Connection, None]) -> None:
         """Create the end of client number `me`. While it is open, it is in `among`, with the client's others."""

@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from ostraka._leases.copies import LeaseCall
-from ostraka._leases.keepalive import LeaseKeeper
-from ostraka._shared.key_ranges import SMALLEST_KEY
+from ostraka._core.leases.copies import LeaseCall
+from ostraka._core.leases.keepalive import LeaseKeeper
+from ostraka._protocol.key_ranges import SMALLEST_KEY
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.stack.helpers.upgrades import until_upgraded

@@ -5,9 +5,8 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._calls.failover import Failover
-from ostraka._routing.nodes import Nodes
-from ostraka.errors import NotUpgraded
+from ostraka._core.calls.failover import Failover
+from ostraka._core.routing.nodes import Nodes
 from ostraka.txn import Put
 from ostraka_server.peers.links import Links
 from tests.simulation.faults import Fault
@@ -15,7 +14,6 @@ from tests.simulation.plan import Injection
 from tests.simulation.stack.checkers import liveness
 from tests.simulation.stack.checkers.health import DETECTION_S, Health
 from tests.simulation.stack.checkers.liveness import Liveness
-from tests.simulation.stack.helpers.upgrades import from_older_releases
 from tests.simulation.stack.injectors.outages import OutagePlan
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.simulator.sites import MBIT, Distance
@@ -70,25 +68,6 @@ def test_a_write_that_waits_at_the_former_leader_is_reported(outage):
         pytest.raises(Violation, match=r"\.put of client 101 has waited"),
     ):
         write_during(outage)
-
-
-@pytest.mark.deep
-def test_a_lock_request_is_not_judged_before_the_cluster_has_locks():
-    async def scenario(cluster):
-        check, client, node = Liveness(cluster, cluster._timeline), cluster.client(timeout=6), cluster.nodes[0]
-        await client.put("key", "")
-        node.process.pause()
-        acquire = client.process.start(client.lock("door").acquire())
-        await cluster.sleep(0.1)
-        node.kill()
-        node.start()
-        restarted_at = cluster.now
-        with pytest.raises(NotUpgraded):
-            await acquire
-        assert cluster.now > restarted_at + 5
-        check.check()
-
-    from_older_releases(scenario, size=1)
 
 
 def transact_with_link_down(links):

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from ostraka.clock import next_turn
+from ostraka._util.clock import next_turn
 from tests.simulation.clock import Clock
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.process import Process, adopt

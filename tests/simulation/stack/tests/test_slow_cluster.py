@@ -13,9 +13,9 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._client.base import core_of
-from ostraka._client.check import check_shards
-from ostraka.transport import TOP
+from ostraka._core.state.base import core_of
+from ostraka._transport import TOP
+from ostraka.backup._replica_checks import check_shards
 from ostraka.txn import Increment, Put
 from ostraka.v1.access_pb2 import ADMIN, AccessGrant, ChangePolicyRequest
 from ostraka.v1.check_pb2 import ComparedReplica
@@ -32,6 +32,7 @@ from tests.simulation.stack.helpers.access_setup import new_user
 from tests.simulation.stack.helpers.rpcs import call
 from tests.simulation.stack.scenarios.recovery import RECOVER, RecoveryWatch
 from tests.simulation.stack.simulator import cluster as simulated
+from tests.simulation.stack.simulator import host as hosts
 from tests.simulation.stack.simulator.cluster import LIMITS, PAXOS, Cluster, Scenario, SimulatedClient, run
 from tests.simulation.stack.simulator.sites import Distance
 from tests.simulation.stack.simulator.streams import Credentials
@@ -57,6 +58,8 @@ NOT_USED = {
     "restore_reset",
     "age_leases",
     "/ostraka.v1.Cluster/Init",
+    # `ls` sends this, but no shard receives it. The gateway turns it into `cut` commands.
+    "snapshot",
     # Whether these are sent depends on the timing, and no call waits for them.
     "close",
     "renew_reservation",
@@ -73,7 +76,7 @@ def run_slowly(scenario: Scenario, *, size: int = 3, replicas: int = 3) -> None:
             host.disk.sync_s = SYNC_S
         await scenario(cluster)
 
-    with patch.object(simulated, "FORMED_WITHIN_S", TIMEOUT_S):
+    with patch.object(simulated, "FORMED_WITHIN_S", TIMEOUT_S), patch.object(hosts, "INIT_TIMEOUT_S", TIMEOUT_S):
         run(
             with_slow_disks,
             size=size,
@@ -111,6 +114,7 @@ async def read_in_every_way(client: SimulatedClient) -> None:
         assert None not in await client.get_many(["a00", "a01", "n00"], **options)
         assert len([row async for row in client.range("a00", "n01", **options)]) > 40
     assert await client.count() > 80
+    assert len([entry async for entry in client.ls()]) > 80
 
 
 async def write_across_shards(client: SimulatedClient) -> None:

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import Event
 from ostraka.errors import Compacted, FutureRevision, NoLeader
-from ostraka.position import Position
 from ostraka.v1 import common_pb2
-from ostraka.values import Event
 from tests.simulation.stack.checkers.decided_changes import Change, Compaction, ShardHistory, row_after
 from tests.simulation.stack.checkers.lineages import Keys
 from tests.simulation.stack.checkers.watches import Delivery, Disconnection, Look, WatchChecker, Watched, Write

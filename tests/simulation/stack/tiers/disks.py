@@ -18,8 +18,8 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from ostraka._health.verdict import verdict_of
-from ostraka.cli.survey import survey
+from ostraka._cli.survey import survey
+from ostraka._protocol.health.verdict import verdict_of
 from ostraka.errors import ChangeIncomplete, ChangeRejected, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import Shard
 from ostraka_server.hosting.disk_speed import LONG_SYNC_REPORTED_S, LONG_SYNC_S

@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from ostraka_server.config import Limits, Log, Paxos, Placement, Store
-from ostraka_server.levels import Level
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions, draw_conditions
 from tests.simulation.plan import Plan, draw_faults, draw_injections
@@ -67,8 +66,6 @@ class StackPlan(Plan):
     """The number of zones to which the nodes are assigned in turn."""
     distance: Distance | None = None
     """The link between any two nodes or clients. Unlike a fault, it is not healed."""
-    older_level: int = Level.FIRST
-    """The feature level that the nodes support at first, if the plan has the fault `OLDER_RELEASE`."""
     has_old_sdks: bool = False
     """Whether every second client sends reads to any node, as the SDKs of earlier releases do."""
     has_access_control: bool = False

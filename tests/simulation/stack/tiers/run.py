@@ -134,7 +134,6 @@ class Run:
             plan.seed,
             founders,
             older_releases=Fault.OLDER_RELEASE in plan.faults,
-            older_level=plan.older_level,
             late_syncs=True,
         )
         cluster.sites.usual = plan.distance

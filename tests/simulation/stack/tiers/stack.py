@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from ostraka_server.levels import HIGHEST
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Injection, draw_injections
 from tests.simulation.recorder import Recorder
@@ -81,7 +80,6 @@ class UpgradingTxnsTier(TxnsTier):
         if always or seed % 4 != 1:
             return super().draw(seed, always)
         plan = super().draw(seed, frozenset({Fault.OLDER_RELEASE}))
-        plan = replace(plan, older_level=HIGHEST - 1)
         return with_changes(plan) if seed % 8 == 5 else plan
 
 

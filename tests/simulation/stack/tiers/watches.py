@@ -13,7 +13,7 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from ostraka._calls.watching import WatchSource
+from ostraka._core.calls.watching import WatchSource
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.gateway.feeds.subscription import FeedSubscription
@@ -40,7 +40,7 @@ SMALL_PAGES = replace(USUAL_LIMITS, key_bytes_max=64, value_bytes_max=KiB // 2, 
 """A page holds one to four events."""
 BUFFERS_BYTES = 1, 4 * KiB, 20 * KiB, BUFFERS_BYTES_MAX
 LOWERED: tuple[dict[str, float], ...] = (
-    {"ostraka._feed.feed.INITIAL_PAGE_KEYS": 3},
+    {"ostraka._protocol.feed.feed.INITIAL_PAGE_KEYS": 3},
     {"ostraka_server.machine.mvcc.change_scan.OVERLAY_KEYS_PER_STEP": 2},
     {"ostraka_server.machine.mvcc.change_scan.STORED_KEYS_PER_QUERY": 4},
     {"ostraka_server.disk.store.past.MERGED_ROWS_MAX": 4, "ostraka_server.disk.store.past.RUN_ROWS_MAX": 4},

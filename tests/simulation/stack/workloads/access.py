@@ -20,7 +20,7 @@ from math import inf
 from random import Random
 from typing import Any
 
-from ostraka._shared.tokens import ID_BYTES, hash_of
+from ostraka._protocol.tokens import ID_BYTES, hash_of
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.access_pb2 import READ, WRITE, AccessGrant, ChangePolicyRequest, GetPolicyRequest, PolicyChange
 from ostraka.v1.common_pb2 import SERIALIZABLE

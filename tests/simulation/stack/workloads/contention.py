@@ -22,12 +22,11 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from random import Random
 
-from ostraka._calls.reservations import Reservation
-from ostraka._shared.levels import RESERVATIONS_LEVEL
+from ostraka._core.calls.reservations import Reservation
+from ostraka._protocol.values import KeyValue
 from ostraka.aio import Transaction
 from ostraka.checking import Outcome
 from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown, Retryable
-from ostraka.values import KeyValue
 from tests.simulation.stack.checkers.calm import SETTLED_S, Calm
 from tests.simulation.stack.checkers.deadlines import ends_the_run
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient
@@ -181,7 +180,8 @@ class ContentionLoad:
 
             await client.process.clock.sleep(REPORT_S)
             if not self._is_stopped:
-                await client.increment(visits)
+                with tx.outside():
+                    await client.increment(visits)
                 self._cluster.trace.count("contention: plain write")
             if use != "read-only":
                 tx.put(SUMMARY, "")
@@ -238,7 +238,7 @@ class ContentionLoad:
         victim.process.kill()
 
     def _reserves(self, client: SimulatedClient) -> bool:
-        return client._core.caller.router.feature_level >= RESERVATIONS_LEVEL and "_reservation" not in vars(client)
+        return "_reservation" not in vars(client)
 
     # Transactions
 

@@ -5,6 +5,7 @@ C10  Transfers between accounts preserve the total in every read, and in every b
 T5   A client takes the duty only if a range over several shards is empty. Two clients are never on duty.
 C14  Each increment of a counter takes effect exactly once (`counters.py`).
 C15  A bounded counter never leaves its bounds (`bounded_counters.py`).
+S    Reads of several keys are snapshots (`snapshots.py`).
 
 The keys of each kind are adjacent, so that splits divide all kinds. The lists start in three shards, so that
 transactions have three participants. A request often names one key in several roles: compared, read before and after
@@ -20,18 +21,18 @@ from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from ostraka._shared.waiting import within
+from ostraka._util.waiting import within
 from ostraka.checking import Outcome
-from ostraka.checking.calls import Stamps
+from ostraka.checking._calls import Stamps
 from ostraka.checking.transactions import Append, ReadList, Transaction, check_lists
 from ostraka.errors import Aborted, AnswerLost, DeadlineExceeded, OstrakaError, OutcomeUnknown
 from ostraka.txn import Count, Get, Put, Range, absent, held, lease, mod_revision, version
-from ostraka_server.levels import Level
 from tests.simulation.stack.checkers.deadlines import prompt
 from tests.simulation.stack.helpers import backups
 from tests.simulation.stack.workloads.bounded_counters import BoundedCounters
 from tests.simulation.stack.workloads.counters import Counters
 from tests.simulation.stack.workloads.sales import Sales
+from tests.simulation.stack.workloads.snapshots import Snapshots
 from tests.simulation.violation import Violation
 
 TIMEOUTS_S = 1.0, 5.0
@@ -53,6 +54,10 @@ KINDS = {
     "increment_bounded": 12,
     "sell": 8,
     "back_up": 3,
+    "write_versions": 25,
+    "get_version": 5,
+    "read_snapshot": 15,
+    "follow_snapshots": 3,
 }
 """The kinds of calls and their weights. Each kind has a method."""
 SEVERAL_CALLS = (
@@ -67,6 +72,8 @@ SEVERAL_CALLS = (
     "increment_bounded",
     "sell",
     "back_up",
+    "read_snapshot",
+    "follow_snapshots",
 )
 HOLD_S = 2.0
 ROWS = 4
@@ -94,6 +101,7 @@ class TxnLoad:
         self._row_counters = Counters(list(chain.from_iterable(self._counter_rows)), self._stamp)
         self._bounded = BoundedCounters(self._lists[:3], self._stamp)
         self._sales = Sales(self._lists[:3], self._stamp)
+        self._snapshots = Snapshots(cluster, [f"{key}~version {row}" for key in self._lists[:3] for row in range(2)])
         self._healed_at, self._in_flight = cluster.now + plan.duration_s, 0
         for number in range(plan.clients):
             self.add_client(plan.random(f"client {number}"))
@@ -374,6 +382,20 @@ class TxnLoad:
     async def _change_expiry(self, client, random, number, timeout):
         await self._counters.change_expiry(client, random, timeout)
 
+    # Snapshots
+
+    async def _write_versions(self, client, random, number, timeout):
+        await self._snapshots.write(client, random, timeout)
+
+    async def _get_version(self, client, random, number, timeout):
+        await self._snapshots.get(client, random, timeout)
+
+    async def _read_snapshot(self, client, random, number, timeout):
+        await self._snapshots.read(client, random, timeout)
+
+    async def _follow_snapshots(self, client, random, number, timeout):
+        await self._snapshots.follow(client, random, timeout)
+
     # Errors
 
     async def _sell(self, client, random, number, timeout):
@@ -381,8 +403,7 @@ class TxnLoad:
 
         async def buy():
             await client.process.clock.sleep(random.expovariate(100))  # The change begins with a read.
-            has_true_errors = client._core.caller.router.feature_level >= Level.FAILED_PARTS
-            has_failed = not await self._sales.buy(client, random, timeout, has_true_errors=has_true_errors)
+            has_failed = not await self._sales.buy(client, random, timeout)
             self._cluster.trace.count("purchase failed" if has_failed else "purchase ended")
 
         await _all([self._sales.open_or_close(client, timeout), buy(), buy()])
@@ -392,6 +413,7 @@ class TxnLoad:
             raise Violation("C14", problem)
         self._bounded.check()
         self._sales.check()
+        self._snapshots.check()
         for rule, what in self._wrong:
             raise Violation(rule, what)
         result = check_lists(self._seen)

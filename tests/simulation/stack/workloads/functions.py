@@ -11,7 +11,7 @@ import json
 from contextlib import suppress
 
 from ostraka.checking import Outcome
-from ostraka.checking.calls import Stamps
+from ostraka.checking._calls import Stamps
 from ostraka.checking.transactions import Append, ReadList, Transaction, check_lists
 from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown, TooLarge
 from ostraka.txn import absent

@@ -16,11 +16,10 @@ from contextlib import suppress
 from itertools import count
 from math import inf
 
-from ostraka._leases.validity import DRIFT
+from ostraka._core.leases.validity import DRIFT
+from ostraka._transport import TransportError
 from ostraka.errors import OstrakaError
-from ostraka.transport import TransportError
 from ostraka.v1 import kv_pb2, lease_pb2
-from ostraka_server.levels import Level
 from tests.simulation.faults import Fault
 from tests.simulation.stack.workloads.busy_holders import RENEWAL_INTERVAL_S, BusyHolders, ttl_for
 from tests.simulation.stack.workloads.locks import LockLoad
@@ -177,11 +176,10 @@ class LeaseLoad(LockLoad):
     async def _hold_by_id(self, client, random):
         """Hold a lease as a plain gRPC client would, from its grant to its end."""
         keys, lease = [], LeaseById(client, self._cluster, random)
-        is_judged = self._true_clocks and self._is_upgraded()
         await lease.grant(ttl_for(self._cluster, random.choice(TTLS_S)))
         await self._use_by_id(client, lease, keys, random)
 
-        if lease.lost and is_judged and (missing := await lease.renew_late(random.uniform(0, 2))):
+        if lease.lost and self._true_clocks and (missing := await lease.renew_late(random.uniform(0, 2))):
             self._violated("L8", f"{lease} was renewed, although {missing[0]} had expired")
         await lease.revoke()
         for key in keys:
@@ -209,11 +207,6 @@ class LeaseLoad(LockLoad):
         finally:
             if timer is not None:
                 timer.cancel()
-
-    def _is_upgraded(self):
-        """Return whether all shards confirm the copies of leases."""
-        replicas = map(self._cluster.groups, self._cluster.group_numbers)
-        return all(any(group.machine.level >= Level.RELEASE_0_4 for group in groups) for groups in replicas)
 
     def _sample_outage(self, *, was_out):
         """Record the period from the stop of a node until it is back and every shard has a leader.

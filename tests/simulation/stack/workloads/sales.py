@@ -60,21 +60,12 @@ class Sales:
         if done.succeeded:
             self._note(begun, self._stamp(), Outcome.OK, ReadList(self._log, before), Append(self._log, number))
 
-    async def buy(
-        self, client: SimulatedClient, random: Random, timeout: float, *, has_true_errors: bool = True
-    ) -> bool:
-        """Increment a counter, depending on compares in random shards. Return False if the increment has failed.
-
-        Below feature level 15, an error need not be true of one instant, and a session saves only `OutOfBounds`.
-        Without `has_true_errors`, the purchase is therefore one that may get that error in any state of its compares.
-        """
+    async def buy(self, client: SimulatedClient, random: Random, timeout: float) -> bool:
+        """Increment a counter, depending on compares in random shards. Return False if the increment has failed."""
         send = random.choice((self._if_open, self._unless_closed, self._in_function, self._if_closed))
         compared = random.sample(self._places, random.choice((1, 1, 2)))
         place = random.choice(self._places)
         counter = place + random.choice(("sold", "sold", "visits"))
-        if not has_true_errors:
-            send = self._if_closed
-            counter = f"{place}sold"
         return await self._buy(client, random, send, compared, counter, timeout)
 
     async def buy_if_open(self, client: SimulatedClient, random: Random, timeout: float) -> bool:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from random import Random
 
+from ostraka._protocol.position import Position
 from ostraka.checking.witness import Answer, Delete, Get, Put, Range, Request, Txn
 from ostraka.errors import OstrakaError
-from ostraka.position import Position
 from tests.simulation.stack.checkers import linearizability
 from tests.simulation.stack.checkers.lineages import Lineages, seen_of
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient

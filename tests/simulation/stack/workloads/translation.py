@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, cast
 
 from ostraka import txn as sdk
+from ostraka._protocol.values import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 from ostraka.checking.witness import (
     Answer,
     Changed,
@@ -24,7 +25,6 @@ from ostraka.checking.witness import (
 )
 from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.values import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 
 Part = Get | Range | Count | Put | Delete
 

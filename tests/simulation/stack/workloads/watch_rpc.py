@@ -9,12 +9,12 @@ from typing import Any, NoReturn, cast
 
 from grpc import StatusCode
 
-from ostraka._client.delivery import events_of
-from ostraka._feed.feed import Batch, InitialPage
+from ostraka._aio.watches.delivery import events_of
+from ostraka._protocol.feed.feed import Batch, InitialPage
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import Event
 from ostraka.errors import Compacted, OstrakaError, ServerFault
-from ostraka.position import Position
 from ostraka.v1.watch_pb2 import WatchRequest, WatchResponse
-from ostraka.values import Event
 from tests.simulation.stack.checkers.watches import Watched
 from tests.simulation.stack.simulator.host import Host
 

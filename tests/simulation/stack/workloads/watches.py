@@ -14,12 +14,12 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from ostraka._feed.cursor import Cursor
-from ostraka.cache import Cache
+from ostraka._aio.cache.cache import Cache
+from ostraka._aio.watches.watch import Watch
+from ostraka._protocol.feed.cursor import Cursor
+from ostraka._protocol.position import Position
 from ostraka.errors import Compacted, NotUpgraded, OstrakaError, Retryable
-from ostraka.position import Position
 from ostraka.txn import Delete, Put
-from ostraka.watches import Watch
 from tests.simulation.stack.checkers.decided_changes import DecidedChanges
 from tests.simulation.stack.checkers.lineages import Keys
 from tests.simulation.stack.checkers.watches import Delivery, Disconnection, Look, WatchChecker, Watched, Write
@@ -226,6 +226,8 @@ class WatchLoad:
 
     async def _delete(self, client: SimulatedClient, random: Random, timeout: float) -> None:
         keys, arguments = self._draw_keys(random)
+        if arguments == {"prefix": b""}:
+            arguments = {"everything": True}
         await self._write(client.delete(**arguments, timeout=timeout), deleted=keys)
 
     async def _lease(self, client: SimulatedClient, random: Random, timeout: float) -> None:

@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 
+from ostraka._protocol.recipe_names import recipe_prefix
 from ostraka.errors import OstrakaError, OutcomeUnknown
-from ostraka.recipes.keys import recipe_prefix
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads.recipes.context import Scene
 

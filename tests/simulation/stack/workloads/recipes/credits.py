@@ -12,10 +12,10 @@ import weakref
 from contextlib import suppress
 from random import Random
 
+from ostraka._aio.queue import Job
+from ostraka._aio.transactions.transaction import Transaction
+from ostraka._protocol.queue_keys import Keys
 from ostraka.errors import NotUpgraded, OstrakaError, Permanent, Retryable
-from ostraka.recipes.queue import Job
-from ostraka.recipes.queue.keys import Keys
-from ostraka.transactions import Transaction
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads.recipes.context import Scene
 from tests.simulation.stack.workloads.recipes.queues import OWN_CLAIMS_SHARE, avoid_service
@@ -115,7 +115,7 @@ class Credits:
                 scene.count("credit committed")
                 await self._disturb(client)
 
-        queue = client.queue(NAME, ttl=TTL_S, backoff=self._backoff)
+        queue = client.queue(NAME, ttl=TTL_S, backoff=self._backoff, max_deliveries=None)
         if self._random.random() < OWN_CLAIMS_SHARE:
             avoid_service(queue)
         while True:
@@ -148,7 +148,7 @@ class Credits:
 
     async def _check(self, client: SimulatedClient) -> None:
         scene = self._scene
-        queue = client.queue(NAME)
+        queue = client.queue(NAME, backoff=None, max_deliveries=None)
         end = scene.cluster.now + FINISHED_WITHIN_S
         await client.process.clock.sleep(FROZEN_S + 1)  # A frozen worker may still send its commit.
         while any(each.process.alive for each in self._producers) or await queue.size():

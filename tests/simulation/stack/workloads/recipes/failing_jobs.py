@@ -16,10 +16,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 
+from ostraka._aio.queue import Job, Queue
+from ostraka._aio.transactions.transaction import Transaction
+from ostraka._protocol.queue_keys import Keys
 from ostraka.errors import OstrakaError, Permanent, QueueEmpty, Retryable
-from ostraka.recipes.queue import Job, Queue
-from ostraka.recipes.queue.keys import Keys
-from ostraka.transactions import Transaction
 from ostraka.txn import Enqueue, Increment, Operation, Put
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads.recipes.context import Scene
@@ -117,7 +117,8 @@ class FailingJobs:
             async def add(tx: Transaction) -> None:
                 await tx.get(shared)  # A conflict on this key makes the function run again.
                 if self._random.random() < 0.4:
-                    await client.put(shared, "0")
+                    with tx.outside():
+                        await client.put(shared, "0")
                 tx.put(shared, "0")
                 tx.put(record.key, record.value)
                 tx.enqueue(NAME, job.value, delay=job.delay)

@@ -17,11 +17,11 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from ostraka._leases.held import HeldLease
-from ostraka.locks import LockHold
-from ostraka.recipes.keys import recipe_prefix
-from ostraka.recipes.line import Contention, Place
-from ostraka.recipes.permit import Permit
+from ostraka._aio.locks.lock import LockHold
+from ostraka._aio.recipes.line import Contention, Place
+from ostraka._aio.recipes.permit import Permit
+from ostraka._core.leases.held import HeldLease
+from ostraka._protocol.recipe_names import recipe_prefix
 from ostraka.txn import Increment
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads.recipes.context import Scene

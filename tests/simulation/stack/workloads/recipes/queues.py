@@ -12,15 +12,15 @@ Most clients get their jobs from a node. The others claim them themselves, as th
 from __future__ import annotations
 
 import asyncio
-import math
 from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 
+from ostraka._aio.queue import Job, Queue
+from ostraka._protocol.queue_keys import Entry, Keys, take_id_of
 from ostraka.errors import OstrakaError, Permanent, QueueEmpty, Retryable
-from ostraka.recipes.queue import Job, Queue
-from ostraka.recipes.queue.keys import Entry, Keys, take_id_of
 from ostraka.txn import Increment, Put
+from ostraka_server.queues.matcher import Matcher
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads.recipes.context import Scene
 
@@ -32,8 +32,9 @@ OWN_CLAIMS_SHARE = 0.25
 
 
 def avoid_service(queue: Queue) -> None:
-    """Make a queue object claim its jobs itself."""
-    queue._dispatcher._service.avoided_until = math.inf
+    """Make a queue object claim its jobs itself, so that it competes with the node as a former leader would."""
+    dispatcher = queue._dispatcher
+    dispatcher._line = Matcher(dispatcher._claimant.mover.client, queue._keys)
 
 
 @dataclass
@@ -66,7 +67,7 @@ class Queues:
 
     async def step(self, client: SimulatedClient, random: Random) -> None:
         if client not in self._queues:
-            self._queues[client] = client.queue(NAME, ttl=random.choice(TTLS_S))
+            self._queues[client] = client.queue(NAME, ttl=random.choice(TTLS_S), backoff=None, max_deliveries=None)
             self._queues[client]._keys.ready = self._ready_key  # type: ignore[method-assign]
             if random.random() < OWN_CLAIMS_SHARE:
                 avoid_service(self._queues[client])
@@ -167,7 +168,7 @@ class Queues:
         return following
 
     async def _drain(self, client: SimulatedClient) -> None:
-        cluster, queue = self._scene.cluster, client.queue(NAME)
+        cluster, queue = self._scene.cluster, client.queue(NAME, backoff=None, max_deliveries=None)
         end = cluster.now + FINISHED_WITHIN_S
         while any(each.process.alive for each in self._steps) or await client.count(prefix=self._keys.jobs):
             if cluster.now > end:

@@ -1,0 +1,133 @@
+"""Semaphores and read-write locks with more waiters than a join reads."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from ostraka._aio.recipes import permit
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import NodeTransport
+
+PREFIX = b"_recipes/semaphore/s/"
+
+
+@pytest.fixture(autouse=True)
+def short_threshold(monkeypatch):
+    monkeypatch.setattr(permit, "LONG_LINE", 2)
+
+
+@asynccontextmanager
+async def connected(clock):
+    cluster = NodeTransport(clock)
+    async with client_of(cluster, clock) as client:
+        await client.put("k", "")
+        yield cluster, client
+
+
+async def lined_up(clock, permits):
+    """Start to acquire each permit in turn, and return the tasks."""
+    waits = []
+    for number, each in enumerate(permits):
+        waits.append(asyncio.create_task(each.acquire(token=str(number))))
+        await clock.sleep(0.2)  # Joining a line that spans shards takes several steps.
+    assert all(wait.result() for wait in waits if wait.done())
+    return waits
+
+
+def semaphores(client, count, limit=2):
+    return [client.semaphore("s", limit, timeout=600, thread_local=False) for _ in range(count)]
+
+
+async def check_turns(clock, permits, waits, limit=2):
+    """Release the permits in order, and check that each release admits exactly the next waiter."""
+    for number, each in enumerate(permits):
+        await clock.sleep(0.01)
+        assert [wait.done() for wait in waits] == [index < number + limit for index in range(len(waits))]
+        await each.release()
+
+
+@pytest.mark.parametrize("split", ["never", "before", "unnoticed"])
+@virtual_time
+async def test_a_long_line_admits_in_order(clock, split):
+    async with connected(clock) as (cluster, client):
+        if split == "before":
+            await client.split(PREFIX + b"line/4")
+        elif split == "unnoticed":
+            cluster.node.split(PREFIX + b"line/4")
+        permits = semaphores(client, 14)
+        waits = await lined_up(clock, permits)
+        assert await permits[0].contenders() == [str(number) for number in range(14)]
+
+        tokens = []
+        for number, each in enumerate(permits):
+            await clock.sleep(0.5)
+            assert [wait.done() for wait in waits] == [index < number + 2 for index in range(14)]
+            tokens.append(each.token)
+            await each.release()
+        assert tokens == sorted(set(tokens))
+        assert [row.key async for row in client.range(prefix=PREFIX)] == [PREFIX + b"tickets"]
+
+
+@pytest.mark.parametrize("at", [b"line/4", b"m", b"order/0000000000000000015"])
+@virtual_time
+async def test_a_split_of_a_long_line_costs_at_most_one_ttl(clock, at):
+    async with connected(clock) as (_, client):
+        permits = [client.semaphore("s", 2, timeout=10, thread_local=False) for _ in range(24)]
+        waits = await lined_up(clock, permits)
+        await client.split(PREFIX + at)
+
+        began = clock.now()
+        for number, each in enumerate(permits):
+            await waits[number]
+            assert not any(wait.done() for wait in waits[number + 2 :])
+            await each.release()
+        assert clock.now() - began < 15
+
+
+@virtual_time
+async def test_a_lasting_holder_and_cancelled_waiters_delay_nobody(clock):
+    async with connected(clock) as (_, client):
+        permits = semaphores(client, 20)
+        waits = await lined_up(clock, permits)
+        for index in (15, 14, 9):
+            waits.pop(index).cancel()
+            permits.pop(index)
+
+        for each in permits[:6]:
+            await clock.sleep(0.01)
+            await each.release()
+        await check_turns(clock, permits[7:], waits[7:], limit=1)
+        assert await permits[6].owned()
+
+
+@virtual_time
+async def test_readers_and_writers_keep_their_order(clock):
+    async with connected(clock) as (_, client):
+        roles = "wwwwwwwwrrrwrrw"
+        locks = [client.rwlock("s", timeout=600, thread_local=False) for _ in roles]
+        permits = [lock.read() if role == "r" else lock.write() for lock, role in zip(locks, roles, strict=True)]
+        waits = await lined_up(clock, permits)
+        for number, each in enumerate(permits):
+            await clock.sleep(0.01)
+            readers = len(roles[number:]) - len(roles[number:].lstrip("r"))
+            assert sum(wait.done() for wait in waits) == number + max(1, readers)
+            await each.release()
+
+
+@virtual_time
+async def test_the_responses_for_a_turn_do_not_grow_with_the_line(clock):
+    async def rows_per_turn(count):
+        def record(call, reply, now):
+            ranges = [reply.range, *(each.range for each in reply.txn.responses)]
+            rows.append(sum(len(each.kvs) for each in ranges) + len(reply.changes.events))
+
+        rows = []
+        async with connected(clock) as (cluster, client):
+            cluster.node.gateway.observer.end = record
+            permits = semaphores(client, count)
+            await check_turns(clock, permits, await lined_up(clock, permits))
+        return sum(rows) / count
+
+    assert await rows_per_turn(60) < 1.3 * await rows_per_turn(20)

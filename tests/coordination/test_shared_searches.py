@@ -1,0 +1,52 @@
+"""Concurrent requests share a search for a snapshot, but never one that has begun before them."""
+
+from __future__ import annotations
+
+import asyncio
+
+from ostraka.v1.snapshot_pb2 import CutResponse
+from ostraka_server.coordination.shared_searches import SharedSearches, States
+from tests.rigs.clocks import VirtualClock, turns, virtual_time
+
+
+class Requests:
+    """Starts requests whose searches return their own number once the test ends them."""
+
+    def __init__(self, clock: VirtualClock) -> None:
+        self._shared = SharedSearches(clock)
+        self.searches: list[asyncio.Event] = []
+
+    async def start(self, key: str = "keys") -> asyncio.Task[States]:
+        task = asyncio.create_task(self._shared.run(key, self._search))
+        await turns()
+        return task
+
+    async def end(self, number: int) -> None:
+        self.searches[number].set()
+        await turns()
+
+    async def _search(self) -> States:
+        number = len(self.searches)
+        self.searches.append(asyncio.Event())
+        await self.searches[number].wait()
+        return [CutResponse(now=number)]
+
+
+@virtual_time
+async def test_the_requests_that_arrive_during_a_search_share_the_next_one(clock: VirtualClock) -> None:
+    requests = Requests(clock)
+    tasks = [await requests.start(key) for key in ("keys", "other keys", "keys", "keys")]
+    for number in range(3):
+        await requests.end(number)
+    assert [task.result()[0].now for task in tasks] == [0, 1, 2, 2]
+
+
+@virtual_time
+async def test_a_withdrawn_request_does_not_fail_those_that_have_joined_it(clock: VirtualClock) -> None:
+    requests = Requests(clock)
+    _, owner, joined = [await requests.start() for _ in range(3)]
+    await requests.end(0)
+    owner.cancel()
+    await turns()
+    await requests.end(2)
+    assert joined.result()[0].now == 2

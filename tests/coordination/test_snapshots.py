@@ -1,0 +1,264 @@
+"""Reads of several shards are snapshots, through real nodes and clients."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from unittest.mock import patch
+
+import pytest
+
+from ostraka._aio.queue.producer import PUT
+from ostraka._core.calls.snapshots import read_range, take_snapshot
+from ostraka.errors import Compacted
+from ostraka.txn import Put
+from ostraka.v1.access_pb2 import READ, AccessGrant
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import RangeRequest
+from ostraka.v1.queue_pb2 import PutJobRequest
+from ostraka_server.calls import responses
+from ostraka_server.coordination.txn.resolver import TxnResolver
+from ostraka_server.peers.clock_offsets import ClockOffsets
+from tests.simulation.stack.helpers.access_setup import new_user, token_of, turn_on
+from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
+from tests.simulation.stack.scenarios.skewed_snapshots import (
+    read_snapshots,
+    write_in_order_during_a_read,
+    write_what_was_read_during_a_read,
+)
+from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
+
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+
+YEAR_S = 365 * 86_400
+
+
+def now_ms(cluster: Cluster) -> int:
+    return cluster.nodes[0].wall.unix_ms()
+
+
+def logical_ms(cluster: Cluster) -> int:
+    return max(group.machine.timeline.now for n in cluster.group_numbers[1:] for group in cluster.groups(n)) // 1000
+
+
+async def keys_at(client: SimulatedClient, at_ms: int, start: bytes = b"a", end: bytes = b"zz") -> list[bytes]:
+    page = await read_range(client._core.caller, RangeRequest(key=start, range_end=end, at_unix_ms=at_ms), 5)
+    return [row.key for row in page.kvs]
+
+
+@asynccontextmanager
+async def resolves_withheld() -> AsyncIterator[None]:
+    released = asyncio.Event()
+    resolve = TxnResolver._resolve
+
+    async def resolve_late(*arguments, **options) -> bool:
+        await released.wait()
+        return await resolve(*arguments, **options)
+
+    with patch.object(TxnResolver, "_resolve", resolve_late):
+        yield
+    released.set()
+
+
+async def with_late_key(cluster: Cluster) -> tuple[SimulatedClient, int]:
+    """Return a client, and a time after the commit of "a" and "y", but before the put of "x" and the resolve of "y"."""
+    client = await three_shards(cluster)
+    await cluster.sleep(2)
+    async with resolves_withheld():
+        await client.txn(then=[Put("a", ""), Put("y", "")])
+        await cluster.sleep(1.1)
+        at_ms = now_ms(cluster)
+        await cluster.sleep(1.1)
+        await client.put("x", "")
+    await nothing_is_left(cluster)
+    return client, at_ms
+
+
+@pytest.mark.parametrize("skew_s", [0.0, 0.4, 3600.0])
+def test_reads_are_snapshots_whatever_the_clocks_show(skew_s: float) -> None:
+    load = read_snapshots(seed=1, skew_s=skew_s)
+    assert sum(call.is_snapshot for call in load.calls) > 60
+
+
+async def put_job_through_the_service(client: SimulatedClient) -> None:
+    await client._core.caller.call_leader(PUT, lambda: PutJobRequest(queue=b"q"), b"_", write=True, timeout=5)
+
+
+@pytest.mark.parametrize(
+    "second", [lambda client: client.put("b", ""), put_job_through_the_service], ids=["put", "job"]
+)
+def test_a_snapshot_keeps_the_order_of_a_clients_writes(second) -> None:
+    write_in_order_during_a_read(seed=1, second=second)
+
+
+def test_a_snapshot_has_what_its_writes_have_read() -> None:
+    write_what_was_read_during_a_read(seed=1)
+
+
+def test_a_read_of_the_past_has_a_transaction_that_was_resolved_later_also_after_a_split() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, at_ms = await with_late_key(cluster)
+        assert await keys_at(client, at_ms) == [b"a", b"y"]
+        assert await keys_at(client, at_ms, start=b"w") == [b"y"], "in one shard"
+
+        await client.split("xx")  # The child loads the times from its parent's checkpoint.
+        assert await keys_at(client, at_ms) == [b"a", b"y"]
+        assert await keys_at(client, now_ms(cluster)) == [b"a", b"x", b"y"]
+
+    run(scenario)
+
+
+def test_a_read_at_a_compacted_time_fails() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, at_ms = await with_late_key(cluster)
+        await client.compact(await client.position())
+        request = RangeRequest(key=b"a", range_end=b"zz", at_unix_ms=at_ms, count_only=True, without_count=True)
+        with pytest.raises(Compacted, match="history at that time has been compacted"):
+            await read_range(client._core.caller, request, 5)
+
+    run(scenario)
+
+
+def test_a_read_of_the_past_fails_while_the_logical_clock_was_ahead() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        await client.put("a", "")
+        await cluster.sleep(3)
+        before_ms = now_ms(cluster)
+        await cluster.sleep(3)
+
+        for group in cluster.groups(cluster.group_numbers[-1]):
+            group.proposer.raise_clock(1000 * (now_ms(cluster) + 1000 * YEAR_S))
+        await client.put("z", "")
+        await cluster.sleep(5)
+
+        assert await keys_at(client, before_ms) == [b"a"]
+        with pytest.raises(Compacted, match="clock of a node is or was wrong"):
+            await keys_at(client, now_ms(cluster))
+        assert await client.count("a", "zz") == 2
+
+    run(scenario)
+
+
+def test_a_client_cannot_move_the_clocks_beyond_a_time_that_a_shard_has() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        future_ms = now_ms(cluster) + 1000 * YEAR_S
+        command = Command(put={"key": b"a"}, seen_time=1000 * future_ms)
+        await client._core.caller.call(command.SerializeToString(), b"a", write=True, timeout=5)
+
+        assert await keys_at(client, future_ms) == [b"a"]
+        await client.put("z", "")
+        assert logical_ms(cluster) <= now_ms(cluster) + 1000
+
+    with patch.object(ClockOffsets, "unix_ms", lambda offsets: offsets._wall.unix_ms()):
+        run(scenario)
+
+
+def test_a_range_writes_no_entry() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        def entries() -> list[int]:
+            return [cluster.leader_of(n).up.replicas.groups[n].replica.decided_through for n in numbers]
+
+        client = await three_shards(cluster)
+        await client.put_many(dict.fromkeys("aiz", ""))
+        await cluster.sleep(10)
+        numbers = cluster.group_numbers[1:]
+        before = entries()
+        assert await client.count("a", "zz") == 3
+        assert entries() == before
+
+    run(scenario)
+
+
+def test_a_snapshot_of_unchanged_shards_needs_one_request_for_each() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        await client.put_many(dict.fromkeys("aiz", ""))
+        await cluster.sleep(1)
+
+        with patch.object(responses, "fill_cut", wraps=responses.fill_cut) as fill_cut:
+            assert await keys_at(client, 0) == [b"a", b"i", b"z"]
+        assert fill_cut.call_count == 3
+
+    run(scenario)
+
+
+def test_the_times_survive_a_restart_of_all_nodes() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, at_ms = await with_late_key(cluster)
+        for number in cluster.group_numbers[1:]:
+            key = cluster.groups(number)[0].machine.key_range.start + b"~"
+            await client.put(key, "")
+        before_ms = logical_ms(cluster)
+        for node in cluster.nodes:
+            node.kill()
+        for node in cluster.nodes:
+            node.start()
+        await cluster.sleep(5)
+
+        assert await keys_at(client, at_ms) == [b"a", b"y"]
+        assert logical_ms(cluster) >= before_ms
+
+    run(scenario)
+
+
+def test_a_position_names_only_late_keys_that_the_user_may_read() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        _, at_ms = await with_late_key(cluster)
+        await turn_on(cluster, *new_user("guest", [AccessGrant(permission=READ, start=b"a", end=b"b")]))
+        for user, late_starts in (("root", [b"y", b"y\0"]), ("guest", [])):
+            caller = cluster.client(token=token_of(user))._core.caller
+            position = await take_snapshot(caller, [(b"a", None)], 5, at_ms)
+            assert [part.start for part in position.wire.parts if part.same_shard] == late_starts
+            assert len(position.revisions) == 3
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("keys", [300, 5000], ids=["large values", "many keys"])
+def test_get_many_is_one_snapshot_although_it_needs_several_responses(keys: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client(timeout=30)
+        names = [f"k{number:04}" for number in range(keys)]
+        await client.put_many(dict.fromkeys(names, bytes(500 if keys < 1000 else 0)))
+        ends = names[0], names[-1]
+        await client.txn(then=[Put(key, "0") for key in ends])
+
+        reading = asyncio.create_task(client.get_many(names))
+        while not reading.done():
+            await client.txn(then=[Put(key, str(cluster.now)) for key in ends])
+        rows = reading.result()
+        assert [row.key.decode() for row in rows] == names
+        assert rows[0].mod_revision == rows[-1].mod_revision
+
+    run(scenario)
+
+
+def test_get_many_needs_only_the_shards_of_its_keys() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        await client.put_many(dict.fromkeys("aiz", ""))
+        with patch.object(responses, "fill_cut", wraps=responses.fill_cut) as fill_cut:
+            assert [row and row.key for row in await client.get_many(["a", "b", "a"])] == [b"a", None, b"a"]
+            assert not fill_cut.called, "one response is a snapshot by itself"
+            assert [row.key for row in await client.get_many(["z", "a"])] == [b"z", b"a"]
+        assert {call.args[1].start for call in fill_cut.call_args_list} == {b"a", b"z"}
+
+    run(scenario)
+
+
+def test_a_cache_of_one_shard_waits_for_a_transaction_that_precedes_a_write() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        async with cluster.client().cache("w", "z") as cache:
+            async with resolves_withheld():
+                await client.txn(then=[Put("a", ""), Put("y", "")])
+                await client.put("x", "")
+                await cluster.sleep(0.3)
+                assert list(cache) == []
+            await cluster.until(lambda: len(cache) > 0, 5)
+            assert sorted(cache) == [b"x", b"y"]
+
+    run(scenario)
