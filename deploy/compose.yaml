@@ -1,5 +1,6 @@
 # Three nodes with Prometheus and Grafana on one machine, for evaluation and for testing applications. See README.md.
-#   docker compose --file deploy/compose.yaml up --build --wait
+#   docker compose --file deploy/compose.yaml up --build --detach
+#   docker compose --file deploy/compose.yaml exec n1 ostraka init --timeout 60
 
 x-hardened: &hardened
   read_only: true
@@ -16,7 +17,7 @@ x-node: &node
   tmpfs: [/tmp] # SQLite's temporary files
   stop_grace_period: 90s
   ulimits: {nofile: 262144} # Each client connection needs a file descriptor.
-  healthcheck: # `docker compose up --wait` waits for this check.
+  healthcheck: # It passes once `ostraka init` has formed the cluster.
     test: [CMD, python, /opt/ostraka/healthcheck.py, /readyz]
     interval: 5s
     timeout: 10s
@@ -25,7 +26,6 @@ x-node: &node
 x-cluster: &cluster
   OSTRAKA_CLUSTER: compose
   OSTRAKA_MEMBERS: n1=n1:7501/n1:7401, n2=n2:7501/n2:7401, n3=n3:7501/n3:7401
-  OSTRAKA_TLS_NODE_NAMES: node.ostraka.internal # `ostraka certs` puts this name into every node certificate.
   OSTRAKA_PLACEMENT_ADMIT: auto # A node whose volume was removed rejoins as its own replacement.
 
 services:

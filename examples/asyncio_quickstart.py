@@ -12,7 +12,7 @@ ENDPOINTS = os.environ.get("OSTRAKA_ENDPOINTS", "127.0.0.1:7401").split(",")
 
 
 async def main() -> None:
-    async with Client(ENDPOINTS, balancer="weighted") as client:
+    async with Client(ENDPOINTS) as client:
         await client.put("greeting", "hello")
         found = await client.get("greeting")
         assert found is not None

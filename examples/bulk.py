@@ -13,7 +13,7 @@ ENDPOINTS = os.environ.get("OSTRAKA_ENDPOINTS", "127.0.0.1:7401").split(",")
 THREADS = 50
 RECORDS = 2000
 
-with Client(ENDPOINTS, balancer="weighted") as client, ThreadPoolExecutor(THREADS) as threads:
+with Client(ENDPOINTS) as client, ThreadPoolExecutor(THREADS) as threads:
 
     def put(number: int) -> None:
         client.put(f"bulk/{number:06}", f"record {number}")

@@ -9,7 +9,7 @@ from ostraka import Client, OstrakaError
 
 ENDPOINTS = os.environ.get("OSTRAKA_ENDPOINTS", "127.0.0.1:7401").split(",")
 
-with Client(ENDPOINTS, balancer="weighted") as client:
+with Client(ENDPOINTS) as client:
     for member in client.members().members:
         try:
             status = client.status(member.client_address, timeout=1.0)

@@ -25,7 +25,7 @@ def put_with_retries(client: Client, key: str, value: str) -> int:
     raise SystemExit(f"could not write {key}")
 
 
-with Client(ENDPOINTS, balancer="weighted") as client:
+with Client(ENDPOINTS) as client:
     print("stored at revision", put_with_retries(client, "settings/colour", "green"))
     try:
         client.put("settings/picture", b"\xff" * 2**21)

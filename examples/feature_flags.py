@@ -49,7 +49,7 @@ def demonstrate(port: int) -> None:
 
 
 with (
-    Client(ENDPOINTS, balancer="weighted") as client,
+    Client(ENDPOINTS) as client,
     client.cache(prefix="flags/") as flags,
     ThreadingHTTPServer(("127.0.0.1", PORT or 0), Handler) as server,
 ):

@@ -9,7 +9,7 @@ from ostraka import Client, Compacted
 
 ENDPOINTS = os.environ.get("OSTRAKA_ENDPOINTS", "127.0.0.1:7401").split(",")
 
-with Client(ENDPOINTS, balancer="weighted") as client:
+with Client(ENDPOINTS) as client:
     for price in (10, 12, 9):
         put = client.put("prices/bread", str(price))
         client.put("prices/milk", str(price // 2))

@@ -25,7 +25,7 @@ def charge(job: Job) -> None:
 
 
 logging.basicConfig(stream=sys.stdout, format="%(levelname)s: %(message)s")  # The worker logs each failure.
-with Client.from_env(balancer="weighted") as client:
+with Client.from_env() as client:
     client.delete(prefix="billing/")
     orders = client.queue("orders", backoff=(0.1, 5), max_deliveries=3)
     for number in range(1, 6):

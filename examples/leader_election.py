@@ -15,22 +15,22 @@ import time
 from contextlib import suppress
 from itertools import count
 
-from ostraka import Client, Fenced, LockNotOwnedError, OutcomeUnknown, Retryable
+from ostraka import Client, LockNotOwnedError, OutcomeUnknown, Retryable
 
 NAME = sys.argv[1] if sys.argv[1:] else "demo"
 RUNS = count() if sys.argv[1:] else range(3)
 
-with Client.from_env(balancer="weighted") as client, suppress(KeyboardInterrupt):
+with Client.from_env() as client, suppress(KeyboardInterrupt):
     while True:
         print(NAME, "is a candidate", flush=True)
         try:
             # The block waits for the leadership. It expires 3 seconds after this process stops renewing it.
-            with client.election("scheduler", value=NAME, timeout=3) as election:
+            with client.election("scheduler", value=NAME, timeout=3):
                 for _ in RUNS:
-                    # The fence makes the cluster reject this write if another instance has become the leader.
-                    run = client.increment("scheduler/runs", fence=election)
+                    # The cluster rejects this write if another instance has become the leader.
+                    run = client.increment("scheduler/runs")
                     print(NAME, "leads, and starts run", run, flush=True)
                     time.sleep(0.2)
             break
-        except (Fenced, LockNotOwnedError, Retryable, OutcomeUnknown) as error:
+        except (LockNotOwnedError, Retryable, OutcomeUnknown) as error:
             print(NAME, "steps down:", error, flush=True)

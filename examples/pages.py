@@ -10,7 +10,7 @@ from ostraka import Client
 ENDPOINTS = os.environ.get("OSTRAKA_ENDPOINTS", "127.0.0.1:7401").split(",")
 PAGE_SIZE = 4
 
-with Client(ENDPOINTS, balancer="weighted") as client:
+with Client(ENDPOINTS) as client:
     for hour in range(24):
         client.put(f"visits/2026-05-01T{hour:02}", str(hour * hour % 7))
 

@@ -9,7 +9,7 @@ from ostraka import Client, OutcomeUnknown, Retryable
 
 ENDPOINTS = os.environ.get("OSTRAKA_ENDPOINTS", "127.0.0.1:7401").split(",")
 
-with Client(ENDPOINTS, balancer="weighted") as client:
+with Client(ENDPOINTS) as client:
     written = client.put("greeting", "hello")
     found = client.get("greeting")
     assert found is not None

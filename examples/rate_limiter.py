@@ -22,7 +22,7 @@ async def allow(client: Client, user: str) -> bool:
 
 async def main() -> None:
     """Send eight concurrent requests for one user, and one request for another."""
-    async with Client.from_env(balancer="weighted") as client:
+    async with Client.from_env() as client:
         await client.delete(prefix="rate/")
         for user, requests in (("ada", 8), ("grace", 1)):
             allowed = await asyncio.gather(*(allow(client, user) for _ in range(requests)))

@@ -10,7 +10,7 @@ from ostraka.txn import Get, Put, absent, mod_revision, value
 
 ENDPOINTS = os.environ.get("OSTRAKA_ENDPOINTS", "127.0.0.1:7401").split(",")
 
-with Client(ENDPOINTS, balancer="weighted") as client:
+with Client(ENDPOINTS) as client:
     client.delete(prefix="shop/")
     client.put("shop/apples", "1")
 

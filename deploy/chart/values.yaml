@@ -114,6 +114,8 @@ monitoring:
   namespace: monitoring
   # Creates a PodMonitor for the Prometheus Operator.
   podMonitor: false
+  # The user in access.users whose certificate the PodMonitor presents. Without one, the metrics hide the names of queues and quotas.
+  user: ""
   # Creates a PrometheusRule with the alerts. The rules cover every cluster that a Prometheus scrapes, so set this in one release only.
   rules: false
   # The labels by which your Prometheus selects these two objects.

@@ -1,17 +1,6 @@
 # Generated from ../chart by scripts/manifests.py. In your own copy, you can edit this file.
-# Daily backups on a volume of their own. See "Backups in Kubernetes" in ../README.md.
+# Daily backups on the volume of backup-volume.yaml. See "Backups in Kubernetes" in ../README.md.
 # The pods do not have the label of the nodes, so the Services and the disruption budget do not count them.
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: ostraka-backups
-  labels: {app.kubernetes.io/name: ostraka-backup}
-  annotations: {helm.sh/resource-policy: keep} # `helm uninstall` does not delete the backups.
-spec:
-  # Set storageClassName to storage that does not fail together with the nodes' volumes.
-  accessModes: [ReadWriteOnce]
-  resources: {requests: {storage: 50Gi}} # The volume holds the retained backups and the one that is being written.
----
 apiVersion: batch/v1
 kind: CronJob
 metadata: {name: ostraka-backup, labels: {app.kubernetes.io/name: ostraka-backup}}

@@ -62,7 +62,7 @@ spec:
             - {name: OSTRAKA_PLACEMENT_ADMIT, value: auto}
             # Only a certificate for the names of the headless Service counts as a node, even if the issuer signs others.
             - {name: OSTRAKA_TLS_NODE_NAMES, value: "*.ostraka.$(NAMESPACE).svc"}
-            # Pods with empty volumes look for the cluster among all pods, and never form a new one automatically.
+            # Pods with empty volumes look for the cluster among all pods, including those that were added later.
             - {name: OSTRAKA_JOIN, value: ostraka.$(NAMESPACE).svc:7501}
             # The pods of which `ostraka init` forms the cluster. Do not list further pods here.
             - name: OSTRAKA_MEMBERS

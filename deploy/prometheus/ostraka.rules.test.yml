@@ -335,14 +335,13 @@ tests:
       - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_disk_free_bytes{job="ostraka", instance="n1"}', values: "5e8x80"}
       - {series: 'ostraka_disk_free_bytes{job="ostraka", instance="n2"}', values: "2e8x80"}
-      - {series: 'ostraka_disk_reserve_bytes{job="ostraka", instance="n1"}', values: "3e8x80"}
-      - {series: 'ostraka_disk_reserve_bytes{job="ostraka", instance="n2"}', values: "3e8x80"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="disk_low"}', values: "1x80"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n2", kind="disk_full"}', values: "1x80"}
     promql_expr_test:
       - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="OstrakaDiskLow", instance="n1"}', value: 1}
-          - {labels: '{alertname="OstrakaDiskLow", instance="n2"}', value: 1}
           - {labels: '{alertname="OstrakaDiskFull", instance="n2"}', value: 1}
 
   - name: each kind of problem that a node reports
@@ -577,14 +576,12 @@ tests:
     interval: 15s
     input_series:
       - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
-      - {series: 'ostraka_certificate_start_timestamp_seconds{job="ostraka", instance="n1"}', values: "-28944000x80"}
       - {series: 'ostraka_certificate_expiry_timestamp_seconds{job="ostraka", instance="n1"}', values: "2592000x80"}
-      - {series: 'ostraka_certificate_start_timestamp_seconds{job="ostraka", instance="n2"}', values: "-31276800x80"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="certificate_expiring"}', values: "0x80"}
       - {series: 'ostraka_certificate_expiry_timestamp_seconds{job="ostraka", instance="n2"}', values: "259200x80"}
-      - {series: 'ostraka_certificate_start_timestamp_seconds{job="ostraka", instance="n3"}', values: "-57600x80"}
-      - {series: 'ostraka_certificate_expiry_timestamp_seconds{job="ostraka", instance="n3"}', values: "28800x80"}
-      - {series: 'ostraka_certificate_start_timestamp_seconds{job="ostraka", instance="n4"}', values: "-72000x80"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n2", kind="certificate_expiring"}', values: "1x80"}
       - {series: 'ostraka_certificate_expiry_timestamp_seconds{job="ostraka", instance="n4"}', values: "14400x80"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n4", kind="certificate_expiring"}', values: "1x80"}
     promql_expr_test:
       - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
         eval_time: 20m
@@ -658,6 +655,8 @@ tests:
       - {series: 'ostraka_access_token_expiry_timestamp_seconds{job="ostraka", instance="n1"}', values: "518400x80"}
       - {series: 'ostraka_access_token_expiry_timestamp_seconds{job="ostraka", instance="n2"}', values: "518400x80"}
       - {series: 'ostraka_access_token_expiry_timestamp_seconds{job="ostraka-rotated", instance="n1"}', values: "518400x70 7776000x10"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="token_expiring"}', values: "1x80"}
+      - {series: 'ostraka_problem{job="ostraka-rotated", instance="n1", kind="token_expiring"}', values: "1x70 0x10"}
     promql_expr_test:
       - {eval_time: 50m, expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'}
       - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'

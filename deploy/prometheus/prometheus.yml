@@ -11,7 +11,7 @@ rule_files:
 
 scrape_configs:
   - job_name: ostraka
-    # With TLS, uncomment the next two lines. If the nodes set `tls.http_ca`, also add cert_file and key_file.
+    # With TLS, uncomment the next two lines. Add cert_file and key_file to see the names of queues, or if the nodes set `tls.http_ca`.
     # scheme: https
     # tls_config: {ca_file: ca.crt}
     static_configs:

@@ -15,9 +15,9 @@ class Order(BaseModel):
     quantity: int
 
 
-client = ostraka.Client.from_env(balancer="weighted")
+client = ostraka.Client.from_env()
 orders = client.typed(Order, prefix="orders/")
-shipments = client.typed(Order).queue("shipments", backoff=(1, 300), max_deliveries=10)
+shipments = client.typed(Order).queue("shipments")
 config = client.typed(int, prefix="config/").cache(start_in_background=True, fallback_file="config.cache")
 
 
@@ -50,10 +50,10 @@ def put_order(request: HttpRequest, name: str) -> JsonResponse:
 @require_POST
 def write_report(request: HttpRequest) -> JsonResponse:
     try:
-        with client.lock("report", blocking_timeout=0) as lock:
+        with client.lock("report", blocking_timeout=0):
             total = sum(item.value.quantity for item in orders.range())
-            client.put("report", str(total), ttl=86400, fence=lock)
-    except (ostraka.LockError, ostraka.Fenced):
+            client.put("report", str(total), ttl=86400)
+    except ostraka.LockError:
         return JsonResponse({"detail": "another process is writing the report"}, status=409)
     return JsonResponse({"total": total})
 

@@ -16,9 +16,9 @@ class Order(BaseModel):
     quantity: int
 
 
-client = ostraka.aio.Client.from_env(balancer="weighted")  # It connects at the first call in each process.
+client = ostraka.aio.Client.from_env()  # It connects at the first call in each process.
 orders = client.typed(Order, prefix="orders/")
-shipments = client.typed(Order).queue("shipments", backoff=(1, 300), max_deliveries=10)
+shipments = client.typed(Order).queue("shipments")
 config = client.typed(int, prefix="config/").cache(start_in_background=True, fallback_file="config.cache")
 
 
@@ -55,10 +55,10 @@ async def put_order(name: str, order: Order):
 @app.post("/report")
 async def write_report():
     try:
-        async with client.lock("report", blocking_timeout=0) as lock:
+        async with client.lock("report", blocking_timeout=0):
             total = sum([item.value.quantity async for item in orders.range()])
-            await client.put("report", str(total), ttl=86400, fence=lock)
-    except (ostraka.LockError, ostraka.Fenced):
+            await client.put("report", str(total), ttl=86400)
+    except ostraka.LockError:
         raise HTTPException(409, "another process is writing the report") from None
     return {"total": total}
 

@@ -4,7 +4,7 @@
 #
 # Severity `critical` means that requests are failing or data is at risk, and needs an immediate response. Severity `warning` means
 # that one more failure could have that effect.
-# Alerts on `ostraka_problem` show the same problems as `ostraka health`. Where they have a second part, it covers releases before 0.4.
+# Alerts on `ostraka_problem` show the same problems as `ostraka health`.
 # Use one job per cluster, with `ostraka` in its name. `by (job, group)` then aggregates over the nodes of one cluster.
 groups:
   # Series that the alerts and the dashboard use. Names follow the pattern level:metric:operations.
@@ -87,7 +87,7 @@ groups:
           description: "The node lacks a link to another node, a leader or a store. Its /readyz endpoint gives the reason."
           runbook: "docs/operate/runbook.md#ostrakanodenotready"
 
-      # The first part counts the voters of each group. The second part covers earlier releases, in which every node votes.
+      # The first part counts the voters of each group. The second part covers nodes that have not opened their replicas yet.
       - alert: OstrakaNoQuorum
         expr: >-
           min by (job) (max by (job, group) (2 * ostraka_group_live_voters - ostraka_group_voters)) <= 0
@@ -173,9 +173,7 @@ groups:
           runbook: "docs/operate/runbook.md#ostrakaleaderunstable"
 
       - alert: OstrakaDiskLow
-        expr: >-
-          ostraka_disk_free_bytes and ignoring (kind) ostraka_problem{kind="disk_low"} == 1
-          or ostraka_disk_free_bytes < 2 * ostraka_disk_reserve_bytes
+        expr: ostraka_disk_free_bytes and ignoring (kind) ostraka_problem{kind="disk_low"} == 1
         for: 1m
         labels:
           severity: warning
@@ -185,9 +183,7 @@ groups:
           runbook: "docs/operate/runbook.md#ostrakadisklow"
 
       - alert: OstrakaDiskFull
-        expr: >-
-          max without (kind) (ostraka_problem{kind="disk_full"}) == 1
-          or ostraka_disk_free_bytes < ostraka_disk_reserve_bytes
+        expr: max without (kind) (ostraka_problem{kind="disk_full"}) == 1
         labels:
           severity: critical
         annotations:
@@ -513,11 +509,6 @@ groups:
         expr: >-
           ostraka_certificate_expiry_timestamp_seconds - time()
           and ignoring (kind) ostraka_problem{kind="certificate_expiring"} == 1
-          or ostraka_certificate_expiry_timestamp_seconds - time()
-          < clamp_max(
-            0.25 * (ostraka_certificate_expiry_timestamp_seconds - ostraka_certificate_start_timestamp_seconds),
-            7 * 24 * 3600
-          )
         for: 5m
         labels:
           severity: warning
@@ -631,7 +622,6 @@ groups:
         expr: >-
           min by (job) (ostraka_access_token_expiry_timestamp_seconds) - time()
           and on (job) ostraka_problem{kind="token_expiring"} == 1
-          or min by (job) (ostraka_access_token_expiry_timestamp_seconds) - time() < 7 * 24 * 3600
         for: 1h
         labels:
           severity: warning

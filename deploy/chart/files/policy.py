@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from ostraka import Client
-from ostraka.errors import NotUpgraded
 from ostraka.v1 import access_pb2 as pb
 
 ROLE_PREFIX = "chart-"
@@ -14,10 +13,7 @@ ROLE_PREFIX = "chart-"
 
 def apply_access(client: Client, mode: str, users: list[dict[str, Any]]) -> None:
     """Apply the value `access`. The grants change atomically, so a permission that stays is never missing."""
-    try:
-        _apply_users(client, [_user("admin", "admin"), _user("backup", "backup"), *users])
-    except NotUpgraded:  # The permission backup needs a finished upgrade to 0.5. The next run narrows the role.
-        _apply_users(client, [_user("admin", "admin"), _user("backup", "admin"), *users])
+    _apply_users(client, [_user("admin", "admin"), _user("backup", "backup"), *users])
 
     # The cluster accepts the mode "on" only from an existing admin.
     client.access.set_mode(mode)

@@ -105,23 +105,8 @@ volumes:
 {{- $name := include "ostraka.name" . -}}
 {{- $backup := .Values.backup -}}
 {{- if $backup.enabled -}}
-# Daily backups on a volume of their own. See "Backups in Kubernetes" in ../README.md.
+# Daily backups on the volume of backup-volume.yaml. See "Backups in Kubernetes" in ../README.md.
 # The pods do not have the label of the nodes, so the Services and the disruption budget do not count them.
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: {{ $name }}-backups
-  namespace: {{ quote .Release.Namespace }}
-  labels: {app.kubernetes.io/name: {{ $name }}-backup}
-  annotations: {helm.sh/resource-policy: keep} # `helm uninstall` does not delete the backups.
-spec:
-  # Set storageClassName to storage that does not fail together with the nodes' volumes.
-  {{- with $backup.storage.className }}
-  storageClassName: {{ quote . }}
-  {{- end }}
-  accessModes: [ReadWriteOnce]
-  resources: {requests: {storage: {{ $backup.storage.size }}}} # The volume holds the retained backups and the one that is being written.
----
 apiVersion: batch/v1
 kind: CronJob
 {{ include "ostraka.metadata" (list . "-backup" "-backup") }}

@@ -27,6 +27,9 @@
 {{- fail (printf "access.users: the chart itself uses the Secret %s-%s, so give the user %s another name" $name .name .name) -}}
 {{- end -}}
 {{- end -}}
+{{- if and .Values.monitoring.user (not (has .Values.monitoring.user (without $clients "admin" "backup"))) -}}
+{{- fail (printf "monitoring.user: %s is not in access.users: name one of those users" .Values.monitoring.user) -}}
+{{- end -}}
 {{- if ne (len $clients) (len (uniq $clients)) -}}
 {{- fail "access.users: a name appears twice; list all grants of a user in one entry" -}}
 {{- end -}}

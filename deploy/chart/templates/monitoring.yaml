@@ -13,6 +13,10 @@ spec:
       scheme: https
       tlsConfig:
         ca: {secret: {name: {{ $name }}-node, key: ca.crt}}
+        {{- with .Values.monitoring.user }}
+        cert: {secret: {name: {{ $name }}-{{ . }}, key: tls.crt}}
+        keySecret: {name: {{ $name }}-{{ . }}, key: tls.key}
+        {{- end }}
         # Prometheus connects to a pod's IP address, which is not in the certificate. This name is.
         serverName: {{ $name }}-client
       relabelings:
