@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from random import Random
 
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 
 
 def back_to_back(clock: Clock) -> Iterator[float]:

@@ -14,7 +14,7 @@ from time import sleep
 
 from bench import clusters, comparison
 from bench.comparison import Sample
-from ostraka._routing.policies import Name
+from ostraka._core.routing.policies import Name
 from ostraka.aio import Client
 
 BALANCERS: tuple[Name, ...] = ("round_robin", "weighted", "least_loaded")

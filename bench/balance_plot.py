@@ -17,9 +17,9 @@ from matplotlib.figure import Figure
 
 from bench import clusters, machine
 from bench.balance import BALANCERS, throttled
-from ostraka._routing.policies import Name
+from ostraka._core.routing.policies import Name
+from ostraka._util.clock import BootClock
 from ostraka.aio import Client
-from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
 
 SLOW_S = 5

@@ -35,8 +35,9 @@ import grpc
 
 import ostraka
 import ostraka.aio
-from ostraka import clock, txn
-from ostraka._devcluster.plan import CLUSTER, Node, node_toml, plan
+from ostraka import txn
+from ostraka._util import clock
+from ostraka.testing._devcluster.plan import CLUSTER, Node, node_toml, plan
 from ostraka.v1 import kv_pb2
 from ostraka_server.wire import etcd_pb2
 
@@ -53,7 +54,7 @@ EVENTS = {
     "frames": "ostraka_server.peers.frames:seal",
     "iterations": "ostraka_server.driver.schedule:Schedule.start_iteration",
     "syncs": "ostraka_server.driver.driver:Driver._flush_log",
-    "timers": "ostraka.clock:BootClock.call_at",
+    "timers": "ostraka._util.clock:BootClock.call_at",
 }
 """The functions that are called once for each event of a kind."""
 
@@ -276,7 +277,7 @@ async def _measure(cluster: MeteredCluster, calls: int, only: str) -> dict[str, 
             await measure(_named("asyncio SDK: {}", _sdk_requests(client)), in_sdk)
 
     # A blocking call polls its socket in slices, so a slow machine would add calls to every sample.
-    long_slices = patch("ostraka.transport.loan.SLICE_S", POLL_SLICE_S)
+    long_slices = patch("ostraka._transport.loan.SLICE_S", POLL_SLICE_S)
     with long_slices, ostraka.Client(leader.endpoint, timeout=TIMEOUT_S) as blocking:
         await measure(_named("blocking SDK: {}", _sdk_requests(blocking)), in_sdk)
     return found
@@ -285,6 +286,7 @@ async def _measure(cluster: MeteredCluster, calls: int, only: str) -> dict[str, 
 async def _prepare(cluster: MeteredCluster) -> tuple[Node, Node]:
     """Enable etcd's API, stop the clocks, and return the leader and a follower of the only shard."""
     async with ostraka.aio.Client([node.endpoint for node in cluster.nodes], timeout=TIMEOUT_S) as client:
+        await client.init_cluster()
         await client.enable_etcd(b"")
         await client.put(KEY, VALUE)
         await asyncio.sleep(SETTLE_S)
@@ -317,10 +319,13 @@ def counts(calls: int, only: str = "") -> dict[str, Work]:
 
 
 def counts_of(checkout: Path, calls: int, only: str) -> dict[str, Work]:
-    """Return `counts` for the SDK and the server of a checkout, measured in a new process."""
+    """Return `counts` for the SDK and the server of a checkout, measured in a new process.
+
+    That runs the checkout's own copy of this module, because it patches private modules, whose names can change.
+    """
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(str(checkout / each) for each in ("client", "server"))}
     command = [sys.executable, "-m", "bench.bytecodes", "--json", f"--calls={calls}", f"--only={only}"]
-    found = json.loads(subprocess.check_output(command, cwd=ROOT, env=environment))
+    found = json.loads(subprocess.check_output(command, cwd=checkout, env=environment))
     return {name: Work(Counter(work[0]), Counter(work[1]), work[2]) for name, work in found.items()}
 
 

@@ -15,16 +15,16 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
-from time import perf_counter
+from time import perf_counter, sleep
 from typing import Any
 
 from bench import machine
 from bench.figures import Figures
 from bench.trial import Trial
 from ostraka import Client
-from ostraka._devcluster.launcher import Launcher
-from ostraka._devcluster.plan import ETCD_PORTS, port_offsets
-from ostraka._devcluster.ports import HOST, reserve
+from ostraka.testing._devcluster.launcher import Launcher
+from ostraka.testing._devcluster.plan import ETCD_PORTS, port_offsets
+from ostraka.testing._devcluster.ports import HOST, reserve
 
 ROOT = Path(__file__).parent.parent
 BUILD = ROOT / "build"
@@ -48,7 +48,7 @@ class System:
     serve: Callable[[Path, int], list[str]]
     """Returns the cluster's command for a data directory and a base port. Node i serves clients on base + i."""
     load: list[str]
-    """The command of the load generator."""
+    """The command of the load generator. Without one, a cluster counts as started once its nodes are running."""
     root: Path = ROOT
     """The checkout that contains these programs."""
     port_offset: int = 0
@@ -57,10 +57,11 @@ class System:
     """The PYTHONPATH of the clients, if they use another version of Ostraka."""
 
 
-def etcd() -> System:
-    """Return the etcd server that BENCH_ETCD names, or else the distribution's, with the Go load generator."""
+def etcd(load: list[str] | None = None) -> System:
+    """Return the etcd server that BENCH_ETCD names, or else the distribution's. The default `load` is that in Go."""
     start = [sys.executable, str(ROOT / "bench" / "etcd" / "start.py"), etcd_server()]
-    return System("etcd", lambda data, port: [*start, str(data), str(port)], [f"{_prepared()}/load"])
+    load = [f"{_prepared()}/load"] if load is None else load
+    return System("etcd", lambda data, port: [*start, str(data), str(port)], load)
 
 
 def etcd_server() -> str:
@@ -272,14 +273,21 @@ def _is_etcd_leader(endpoint: str) -> bool:
 
 
 def _wait_until_ready(cluster: Cluster, process: subprocess.Popen[bytes], log_path: Path) -> None:
-    probe = Trial(callers=1, seconds=0.2, warm_up_seconds=0)
-    command = cluster.load_command(*probe.options())
     deadline = perf_counter() + START_SECONDS_MAX
     while process.poll() is None and perf_counter() < deadline:
-        if subprocess.run(command, cwd=cluster.system.root, capture_output=True).returncode == 0:
+        if _has_started(cluster):
             return
+        sleep(0.05)
     last = "\n".join(log_path.read_text(errors="replace").splitlines()[-10:])
     raise NotStarted(f"{cluster.system.name} did not start:\n{last}")
+
+
+def _has_started(cluster: Cluster) -> bool:
+    if not cluster.system.load:
+        return (cluster.data / "cluster.json").exists()
+    probe = Trial(callers=1, seconds=0.2, warm_up_seconds=0)
+    command = cluster.load_command(*probe.options())
+    return subprocess.run(command, cwd=cluster.system.root, capture_output=True).returncode == 0
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:

@@ -17,7 +17,7 @@ from bench import arrivals
 from bench.interval import NOT_STARTED, Interval
 from bench.requests import Request, Target
 from bench.workload import Workload
-from ostraka.clock import Clock
+from ostraka._util.clock import Clock
 from ostraka.errors import OstrakaError
 
 INTERVAL_S = 1.0

@@ -219,7 +219,7 @@ async def _restart(site: Site, cluster: Cluster) -> Sample:
 
 async def _restore(site: Site, cluster: Cluster) -> Sample:
     async with Client(cluster.endpoints, timeout=ROW_SECONDS_MAX) as client:
-        await client.delete(prefix="")  # The check of the cluster's readiness has put keys.
+        await client.delete(everything=True)  # The check of the cluster's readiness has put keys.
     return await command(cluster, "restore", str(site.backup))
 
 

@@ -30,10 +30,10 @@ from bench.clusters import Cluster
 from bench.comparison import OSTRAKA, Rounds, Sample
 from bench.machine import cpu_s
 from bench.raw_clients import WATCHED_KEY, WATCHED_VALUE, Kind, RawClient
-from ostraka._devcluster.plan import ETCD_HTTP_PORTS, ETCD_PORTS, HTTP_PORTS
-from ostraka._devcluster.ports import HOST
+from ostraka._transport.link import KEEPALIVE_INTERVAL_S, TICK_S
 from ostraka.aio import Client
-from ostraka.transport.link import KEEPALIVE_INTERVAL_S, TICK_S
+from ostraka.testing._devcluster.plan import ETCD_HTTP_PORTS, ETCD_PORTS, HTTP_PORTS
+from ostraka.testing._devcluster.ports import HOST
 
 STEP_S_MAX = 180.0
 BALANCING_S = 4.0

@@ -15,10 +15,11 @@ from pathlib import Path
 from time import perf_counter, sleep
 
 from bench import clusters, comparison, machine
-from bench.backup import COMMAND
 from bench.clusters import Cluster
 from bench.comparison import Rounds, Sample
 from bench.options import count
+
+COMMAND = str(Path(sys.executable).with_name("ostraka"))
 
 SECONDS = "s"
 CPU = "CPU s"

@@ -9,8 +9,8 @@ from dataclasses import MISSING, fields
 from pathlib import Path
 
 from bench.workload import OPERATIONS, Operation, Workload
-from ostraka._routing.endpoints import endpoints_of
-from ostraka.parsing.durations import duration
+from ostraka._core.routing.endpoints import endpoints_of
+from ostraka._util.parsing.durations import duration
 
 BALANCERS = ("round_robin", "random", "weighted", "least_loaded", "leader")
 

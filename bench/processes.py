@@ -21,8 +21,8 @@ from bench.driver import Driver
 from bench.interval import Interval
 from bench.requests import Request, fill, requests
 from bench.workload import Workload
+from ostraka._util.clock import BootClock
 from ostraka.aio import Client
-from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
 
 _SPAWN = multiprocessing.get_context("spawn")

@@ -28,7 +28,7 @@ from typing import NamedTuple
 from bench import client_process, clusters, comparison, machine, python_callers
 from bench.client_process import ClientFailed, ClientProcess
 from bench.comparison import ETCD, OSTRAKA, RATE, Rounds, Sample
-from ostraka._routing.endpoints import BALANCERS
+from ostraka._core.routing.endpoints import BALANCERS
 
 
 class Shape(NamedTuple):

@@ -15,7 +15,7 @@ from typing import cast
 
 from hpack import Encoder
 
-from ostraka.transport.http2 import TlsSession
+from ostraka._transport.http2 import TlsSession
 from ostraka.v1.exchange_pb2 import ExchangeRequest, ExchangeResponse
 from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka_server.api.http2 import frames

@@ -20,7 +20,7 @@ class Target(Protocol):
 
     async def delete(self, key: str, /) -> object: ...
 
-    def range(self, start: str, /, *, limit: int) -> AsyncIterator[object]: ...
+    def range(self, *, start: str, limit: int) -> AsyncIterator[object]: ...
 
 
 class Request(NamedTuple):
@@ -38,7 +38,7 @@ class Request(NamedTuple):
             case "delete":
                 return target.delete(self.key)
             case "range":
-                return self._read(target.range(self.key, limit=self.limit))
+                return self._read(target.range(start=self.key, limit=self.limit))
 
     async def _read(self, rows: AsyncIterator[object]) -> None:
         async for _ in rows:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.clusters import BUILD, ROOT, START_SECONDS_MAX, STOP_SECONDS_MAX, NotStarted
-from ostraka._devcluster.launcher import Launcher, log_tail
+from ostraka.testing._devcluster.launcher import Launcher, log_tail
 
 REDIS = "Redis"
 POSTGRESQL = "PostgreSQL"

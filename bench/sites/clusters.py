@@ -24,9 +24,9 @@ from bench.client_process import ClientProcess
 from bench.comparison import ETCD, OSTRAKA
 from bench.options import count
 from bench.sites.network import HOME, MTU, SITES, Link, Network, default_congestion_control, emulated, host
-from ostraka._devcluster.launcher import Launcher, log_tail
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError
+from ostraka.testing._devcluster.launcher import Launcher, log_tail
 
 Result = TypeVar("Result")
 
@@ -152,6 +152,7 @@ class Ostraka(Cluster):
             self._serve(node, {"members": members, "split-at": SPLIT_KEY})
 
     def lead_at_home(self) -> None:
+        self._until("form", lambda: self._call(lambda client: client.init_cluster()).founders)
         self._until("start", lambda: _http(self._http_address(HOME), "/readyz"))
         self._until("split", lambda: len(self._call(lambda client: client.shards()).shards) > 1)
 
@@ -159,7 +160,7 @@ class Ostraka(Cluster):
         done = subprocess.run(prefer, capture_output=True, text=True, timeout=_WAIT_S, check=False)
 
         leaders = [f"n{HOME}", f"n{HOME}"]
-        if done.returncode:  # An older release would move one of two leaders away.
+        if done.returncode:  # Without a preferred zone, balancing would move one of two leaders away.
             leaders[1] = "n2"
             print(f"The second shard's leader is at site 2: {done.stderr.splitlines()[-1]}", file=sys.stderr)
 
@@ -199,6 +200,7 @@ class Ostraka(Cluster):
             "listen-client": self._endpoint(node),
             "listen-replica": self._peer_address(node),
             "listen-http": self._http_address(node),
+            "require-tls": "false",
         }
         self._launch(node, f"n{node}", [*self._PROGRAM, "serve", *self._flags], {**flags, **membership})
 

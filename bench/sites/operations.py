@@ -94,8 +94,8 @@ async def _measure(system: str, endpoint: str) -> Sample:
         async with connect(system, endpoint) as new:
             await new.put(b"f", b"1")
 
-    balancing = {} if system == ETCD else {"balancer": "weighted"}
-    async with connect(system, endpoint) as client, connect(system, endpoint, **balancing) as weighted:
+    rotation = {} if system == ETCD else {"balancer": "round_robin"}
+    async with connect(system, endpoint, **rotation) as client, connect(system, endpoint) as weighted:
         await asyncio.gather(*(client.put(key, b"0") for key in _KEYS))
         operations: dict[str, Operation] = {
             "Put": partial(client.put, b"f", b"1"),

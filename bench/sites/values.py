@@ -1,9 +1,9 @@
 """Compares puts of large values, and the replacement of a node, with etcd over emulated links. Needs root.
 
 The writer is at the leader's site. Meanwhile, a bystander holds a lock in each shard and puts small values. Each load
-has new clusters, and a replacement is measured once. To test a cluster in which two nodes run release 0.5:
+has new clusters, and a replacement is measured once. To test a cluster in which two nodes run the previous release:
 
-    python -m bench.sites.values --no-etcd --other tests/upgrade/level-12/*.whl --other-runs n2 n3
+    python -m bench.sites.values --no-etcd --other tests/upgrade/level-16/*.whl --other-runs n2 n3
 """
 
 from __future__ import annotations

@@ -1,0 +1,140 @@
+"""Work queues. etcd has none, so the baselines are plain operations on as many keys."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import partial
+
+from bench.survey.catalog import CONSTANT, LINEAR, row
+from bench.survey.side import TIMEOUT_S, VALUE, Side
+from ostraka import Queue
+
+THREADS = 32
+
+
+def cycle(queue: Queue, count: int) -> None:
+    """Put, take and acknowledge jobs one after another."""
+    for _ in range(count):
+        queue.put(VALUE)
+        with queue.take(timeout=TIMEOUT_S):
+            pass
+
+
+def _compare(
+    side: Side, count: int, on_queue: Callable[[Queue], object], on_keys: Callable[[], object], repetitions: int = 1
+) -> None:
+    """Time an operation on a queue with `count` jobs, or its baseline on as many keys."""
+    if side.is_baseline:
+        side.fill(side.items(count))
+    operation = on_keys if side.is_baseline else partial(on_queue, side.queue(count))
+    with side.writing():
+        for _ in range(repetitions):
+            operation()
+
+
+@row(30, LINEAR, "plain puts")
+def put(side: Side, count: int) -> None:
+    keys = iter(side.keys(count))
+    _compare(side, 1, lambda queue: queue.put(VALUE), lambda: side.put(next(keys)), count)
+
+
+@row(1000, LINEAR, "a plain put_many")
+def put_many(side: Side, count: int) -> None:
+    _compare(side, 1, lambda queue: queue.put_many([VALUE] * count), lambda: side.fill(side.items(count)))
+
+
+@row(30, LINEAR, "plain deletes")
+def run(side: Side, count: int) -> None:
+    def delete_each() -> None:
+        for key in side.keys(count):
+            side.client.delete(key)
+
+    _compare(side, count, lambda queue: queue.run(lambda job: None, burst=True), delete_each)
+
+
+@row(200, LINEAR)
+def run_with_32_threads(side: Side, count: int) -> None:
+    queue = side.queue(count)
+    with side.writing():
+        queue.run(lambda job: None, concurrency=THREADS, burst=True)
+
+
+@row(100, CONSTANT)
+async def cycle_next_to_running_jobs(side: Side, count: int) -> None:
+    queue = side.aio.queue(side.name, ttl=600)
+    await queue.put_many([VALUE] * count)
+    running = await asyncio.gather(*(queue.take(timeout=TIMEOUT_S) for _ in range(count)))
+    with side.writing():
+        await asyncio.to_thread(cycle, side.client.queue(side.name), 30)
+    await asyncio.gather(*(job.ack() for job in running))
+
+
+@row(2000, CONSTANT)
+def cycle_after_deleted_jobs(side: Side, count: int) -> None:
+    queue = side.queue(count)
+    queue.purge("ready")
+    with side.writing():
+        cycle(queue, 30)
+
+
+@row(2000, LINEAR, "a plain count")
+def stats(side: Side, count: int) -> None:
+    _compare(side, count, Queue.stats, lambda: side.client.count(prefix=side.prefix), 10)
+
+
+@row(2000, LINEAR, "a plain count")
+def size(side: Side, count: int) -> None:
+    _compare(side, count, Queue.size, lambda: side.client.count(prefix=side.prefix), 10)
+
+
+@row(1000, LINEAR, "a plain range")
+def jobs(side: Side, count: int) -> None:
+    _compare(side, count, lambda queue: list(queue.jobs()), lambda: list(side.client.range(prefix=side.prefix)))
+
+
+@row(1000, LINEAR, "a prefix delete")
+def purge(side: Side, count: int) -> None:
+    _compare(side, count, lambda queue: queue.purge("ready"), lambda: side.client.delete(prefix=side.prefix))
+
+
+@row(1000, CONSTANT)
+def cancel_a_delayed_job(side: Side, others: int) -> None:
+    queue = side.queue(others, delay=3600)
+    cancelled = [queue.put(VALUE, delay=7200) for _ in range(10)]
+    with side.writing():
+        for job in cancelled:
+            queue.delete(job)
+
+
+@row(200, LINEAR, "ready jobs")
+def run_delayed_jobs(side: Side, count: int) -> None:
+    queue = side.queue(count, delay=None if side.is_baseline else 0.3)
+    time.sleep(0.4)
+    with side.writing():
+        queue.run(lambda job: None, concurrency=THREADS, burst=True)
+
+
+@row(100, LINEAR, "a plain put_many")
+def retry_failed(side: Side, count: int) -> None:
+    if side.is_baseline:
+        put_many(side, count)
+        return
+    queue = side.queue(count)
+    queue.run(lambda job: job.fail("failed"), concurrency=THREADS, burst=True)
+    with side.writing():
+        queue.retry_failed()
+
+
+@row(10, LINEAR)
+async def idle_workers_for_3_s(side: Side, count: int) -> None:
+    """Each worker waits for another queue."""
+    queues = [side.aio.queue(f"{side.name}-{number}") for number in range(count)]
+    waits = [asyncio.ensure_future(queue.take(timeout=TIMEOUT_S)) for queue in queues]
+    await asyncio.sleep(0.5)
+    with side.reading():
+        await asyncio.sleep(3)
+    for wait in waits:
+        wait.cancel()
+    await asyncio.gather(*waits, return_exceptions=True)

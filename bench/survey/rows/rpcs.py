@@ -1,0 +1,86 @@
+"""Ostraka's own API through the stubs that gRPC generates, as programs in other languages use it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import grpc
+
+from bench.survey.catalog import ETCD, LINEAR, row
+from bench.survey.etcd_client import ANY_MESSAGE_SIZE, end_of
+from bench.survey.rows.queues import cycle
+from bench.survey.side import VALUE, Side
+from ostraka.v1 import kv_pb2, kv_pb2_grpc, queue_pb2, queue_pb2_grpc, watch_pb2, watch_pb2_grpc
+from ostraka_server.wire import etcd_pb2 as pb
+
+PAGE_KEYS = 500
+
+
+def _stub(side: Side, create: Callable[[grpc.Channel], Any]) -> Any:
+    """Return a stub that calls the leader."""
+    leader = side.client.shards().shards[0].leader_address
+    return create(side.cleanup.enter_context(grpc.insecure_channel(leader, ANY_MESSAGE_SIZE)))
+
+
+def read_pages(call: Callable[[Any], Any], request: Any) -> None:
+    """Read a range in pages of one revision, through either API."""
+    request.limit = PAGE_KEYS
+    while (page := call(request)).more:
+        request.key = page.kvs[-1].key + b"\0"
+        request.revision = request.revision or page.header.revision
+
+
+@row(30, LINEAR, ETCD)
+def put_and_get(side: Side, count: int) -> None:
+    stub: Any = None if side.is_etcd else _stub(side, kv_pb2_grpc.KVStub)
+    with side.writing():
+        for key, value in side.items(count):
+            if side.is_etcd:
+                side.put(key, value)
+                side.etcd.get(key)
+            else:
+                stub.Put(kv_pb2.PutRequest(key=key, value=value))
+                stub.Get(kv_pb2.GetRequest(key=key))
+
+
+@row(3000, LINEAR, ETCD)
+def range_in_pages(side: Side, count: int) -> None:
+    side.fill(side.items(count))
+    call = side.etcd.range if side.is_etcd else _stub(side, kv_pb2_grpc.KVStub).Range
+    request = (pb.RangeRequest if side.is_etcd else kv_pb2.RangeRequest)(key=side.prefix, range_end=end_of(side.prefix))
+    with side.reading():
+        read_pages(call, request)
+
+
+@row(20, LINEAR, ETCD)
+def watch_streams(side: Side, count: int) -> None:
+    if side.is_etcd:
+        streams = [side.etcd_watches([side.prefix]).events for _ in range(count)]
+    else:
+        watch = _stub(side, watch_pb2_grpc.WatchStub).Watch
+        calls = [watch(watch_pb2.WatchRequest(key=side.prefix, range_end=end_of(side.prefix))) for _ in range(count)]
+        for call in calls:
+            next(call)
+        streams = [(event for response in call for event in response.events) for call in calls]
+
+    with side.writing():
+        for _ in range(20):
+            side.put(side.prefix)
+            for events in streams:
+                next(events)
+
+
+@row(10, LINEAR, "the SDK")
+def queue(side: Side, count: int) -> None:
+    stub = _stub(side, queue_pb2_grpc.QueueStub)
+    name = side.name.encode()
+    with side.writing():
+        if side.is_baseline:
+            cycle(side.client.queue(side.name), count)
+            return
+        for number in range(count):
+            stub.Put(queue_pb2.PutJobRequest(queue=name, value=VALUE))
+            request = queue_pb2.TakeJobsRequest(queue=name, id=1000 * count + number + 1, wait_ms=1000, ttl_ms=10_000)
+            (job,) = stub.Take(request).jobs
+            stub.Acknowledge(queue_pb2.AcknowledgeJobRequest(receipt=job.receipt))
