@@ -152,7 +152,6 @@ nav:
           - reference/differences-from-etcd.md
       - Releases:
           - CHANGELOG.md
-          - reference/older-releases.md
   - Contribute:
       - CONTRIBUTING.md
       - ARCHITECTURE.md
