@@ -53,6 +53,20 @@ def test_request_is_abandoned_when_the_leader_changes() -> None:
     assert outgoing.abandon(None, 0.2) == [8]
 
 
+def test_a_response_never_makes_the_deadline_earlier() -> None:
+    """The driver sets its timer only when a request is sent, and a response ends the backoff."""
+    outgoing = OutgoingRequests(1.0)
+    outgoing.start(6, 2, 0.0)
+    outgoing.abandon(2, 1.0)
+    outgoing.start(7, 2, 1.0)
+    outgoing.start(8, 2, 1.1)
+    outgoing.complete(7)
+    outgoing.start(9, 2, 1.2)
+    known = outgoing.deadline
+    outgoing.complete(8)
+    assert outgoing.deadline >= known
+
+
 def test_timeout_backs_off_exponentially_until_a_response_arrives() -> None:
     outgoing = OutgoingRequests(1.0)
     now, waits = 0.0, []

@@ -128,7 +128,9 @@ class OutgoingRequests:
     def start(self, nonce: int, leader: ReplicaId, now: float) -> None:
         """Record that a request is being sent to `leader`."""
         timeout_s = self._timeout_s * 2 ** min(self._timeouts, BACKOFF_DOUBLINGS)
-        self.in_flight.append(_SentRequest(nonce, leader, now + timeout_s))
+        # The driver's timer knows only the oldest request, so no later one may expire first when a backoff ends.
+        previous_deadline = self.in_flight[-1].deadline if self.in_flight else now
+        self.in_flight.append(_SentRequest(nonce, leader, max(now + timeout_s, previous_deadline)))
 
     def abandon(self, leader: ReplicaId | None, now: float) -> list[int]:
         """Abandon all requests and return their nonces if the oldest has timed out or went to another leader."""
