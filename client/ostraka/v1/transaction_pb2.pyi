@@ -551,9 +551,12 @@ class ResolveRequest(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     STAGED_FIELD_NUMBER: _builtins.int
+    IS_AWAITED_FIELD_NUMBER: _builtins.int
     start: _builtins.bytes
     """The key range to resolve is [start, end)."""
     end: _builtins.bytes
+    is_awaited: _builtins.bool
+    """A client waits for this request, so the leader does not delay it to share a later entry."""
     @_builtins.property
     def attempt(self) -> Global___Attempt: ...
     @_builtins.property
@@ -567,10 +570,11 @@ class ResolveRequest(_message.Message):
         start: _builtins.bytes = ...,
         end: _builtins.bytes = ...,
         staged: _abc.Iterable[Global___Staged] | None = ...,
+        is_awaited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "end", b"end", "staged", b"staged", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "end", b"end", "is_awaited", b"is_awaited", "staged", b"staged", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,7 +9,8 @@ import pytest
 
 from ostraka.errors import Compacted, DeadlineExceeded, Fenced, InvalidRequest, NoSuchLease, TooLarge
 from ostraka.txn import Count, Delete, Get, Put, Range, Txn, exists, held, mod_revision, value, version
-from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
+from ostraka_server.shard.waits import waits
+from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards, two_shards_led_by
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
@@ -51,6 +52,23 @@ def test_compares_and_ranges_behave_as_in_a_single_shard() -> None:
         assert (await client.get("a")).value == b"in"
         assert (await client.delete("a", end="zz")).deleted == 4
         await nothing_is_left(cluster)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("home_leader", [0, 1], ids=["one leader", "two leaders"])
+def test_a_fenced_write_does_not_wait_out_the_delay_of_its_resolve(home_leader: int, monkeypatch) -> None:
+    delay_s = 0.5
+    monkeypatch.setattr(waits, "RESOLVE_DELAY_S", delay_s)
+
+    async def scenario(cluster: Cluster) -> None:
+        client = await two_shards_led_by(cluster, cluster.nodes[0], cluster.nodes[home_leader])
+        async with client.lock("a lock"):
+            for _ in range(5):
+                began = cluster.now
+                written = await client.put("z", "")
+                assert cluster.now - began < delay_s
+                assert written.revision == (await client.get("z")).mod_revision
 
     run(scenario)
 

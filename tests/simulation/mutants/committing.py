@@ -147,9 +147,13 @@ def forgotten_after_one_resolve() -> Patches:
     original = TxnResolver._resolve
 
     async def end(
-        self: TxnResolver, attempt: Attempt, ranges: Sequence[Slice | Staged], committed: Sequence[Staged]
+        self: TxnResolver,
+        attempt: Attempt,
+        ranges: Sequence[Slice | Staged],
+        committed: Sequence[Staged],
+        **options: bool,
     ) -> bool:
-        return any(await asyncio.gather(*(original(self, attempt, [keys], committed) for keys in ranges)))
+        return any(await asyncio.gather(*(original(self, attempt, [keys], committed, **options) for keys in ranges)))
 
     return [patch.object(TxnResolver, "_resolve", end)]
 

@@ -36,6 +36,7 @@ from ostraka_server.calls.conditions import (
 from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import FENCED
 from ostraka_server.coordination.scatter import Slice, fan_out
+from ostraka_server.coordination.txn.fenced_revision import home_of
 from ostraka_server.coordination.txn.plan import ANCHOR, TxnPlan, as_reply, as_transaction
 from ostraka_server.coordination.txn.run import RetryReason, Run, retry_reason_or_error
 from ostraka_server.gateway.shard_client import ShardClient
@@ -96,7 +97,7 @@ class AttemptRun(Run):
         self.guesses: Sequence[bool] = plan.guesses
         """The outcomes that the next attempt assumes for the compares. They select the branches to stage."""
         self.fenced_commit: CommitResponse | None = None
-        """The commit of a fenced write whose fences were valid, as the anchor has returned it."""
+        """The commit of a fenced write that still lacks its revision (`fenced_revision.py`)."""
 
     async def _stage_and_commit(self) -> Reply | RetryReason:
         # In the first phase, every shard except the anchor checks its compares and claims its keys.
@@ -367,7 +368,7 @@ class AttemptRun(Run):
             slices = [Slice(part.start, part.end) for part in others.parts]
             plan = TxnPlan(as_transaction(command), others.guesses, slices)
 
-        if self._call.spec is FENCED and plan.guesses[0]:
+        if self._call.spec is FENCED and plan.guesses[0] and home_of(self._call.parsed, commit) != ANCHOR:
             self.fenced_commit = deepcopy(commit)  # Merging changes the responses.
 
         response = TxnResponse(header=commit.header)

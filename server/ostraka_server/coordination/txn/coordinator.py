@@ -187,7 +187,7 @@ class Coordinator:
             if isinstance(run, AttemptRun) and run.fenced_commit is not None:
                 # Half of the time is kept, so that a slow shard cannot turn a committed write into a timeout.
                 deadline = (self._clock.now() + call.deadline) / 2
-                return await reply_with_home_revision(self._shards, call.parsed, run.fenced_commit, deadline) or reply
+                return await reply_with_home_revision(self._shards, call.parsed, run.fenced_commit, deadline)
             return reply
         finally:
             self._latest_runs.pop(call, None)
@@ -364,7 +364,8 @@ class Coordinator:
         """
         staged = list(run.staged.values())
         if run.committed:
-            self._resolver.finish_committed(run.attempt, staged)
+            is_awaited = isinstance(run, AttemptRun) and run.fenced_commit is not None
+            self._resolver.finish_committed(run.attempt, staged, is_awaited=is_awaited)
         elif run.in_doubt:
             self._resolver.finish_in_doubt(run.attempt, staged)
         else:

@@ -16,28 +16,29 @@ from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import request_in
 from ostraka_server.coordination.scatter import Slice
-from ostraka_server.coordination.txn.plan import ANCHOR, TxnPlan, as_reply, as_transaction, has_written
+from ostraka_server.coordination.txn.plan import TxnPlan, as_reply, as_transaction, has_written
 from ostraka_server.gateway.shard_client import ShardClient
+
+
+def home_of(command: Command, commit: CommitResponse) -> int:
+    """Return the index of a fenced write's home among the parts of its commit."""
+    lowest_key = _lowest_key(command)
+    return sum(part.start <= lowest_key for part in commit.others.parts[1:])
 
 
 async def reply_with_home_revision(
     shards: ShardClient, command: Command, commit: CommitResponse, deadline: float
-) -> Reply | None:
-    """Return the reply to a fenced write that has committed, or None if its home is the anchor.
+) -> Reply:
+    """Return the reply to a fenced write that has committed, and whose home is not the anchor.
 
     The revision is 0 if the home has not applied the write by the deadline.
     """
-    spec, write = request_in(command.fenced)
-    bounds = spec.bounds(write)
+    home = home_of(command, commit)
     parts = commit.others.parts
-    home = ANCHOR if bounds is None else sum(part.start <= bounds.start for part in parts[1:])
-    if bounds is None or home == ANCHOR:
-        return None
-
     plan = TxnPlan(as_transaction(command), commit.others.guesses, [Slice(part.start, part.end) for part in parts])
     lookup = _first_change(plan.parts[home].operations, parts[home].responses)
     if lookup is None:  # Nothing was written there, so the response has the shard's current revision.
-        reply = await shards.request(Command(range=RangeRequest(key=bounds.start, count_only=True)), deadline)
+        reply = await shards.request(Command(range=RangeRequest(key=_lowest_key(command), count_only=True)), deadline)
         revision = reply.range.header.revision
     else:
         revision = await _revision_of(lookup, shards, deadline)
@@ -46,6 +47,13 @@ async def reply_with_home_revision(
     response.header.revision = revision
     plan.merge([commit.responses, *(part.responses for part in parts[1:])], response, {home: revision})
     return as_reply(command, response)
+
+
+def _lowest_key(command: Command) -> bytes:
+    """Return the lowest key of a fenced write without its fences, or b"" if it has none."""
+    spec, write = request_in(command.fenced)
+    bounds = spec.bounds(write)
+    return b"" if bounds is None else bounds.start
 
 
 def _first_change(operations: Sequence[Operation], responses: Sequence[OperationResponse]) -> ChangesRequest | None:

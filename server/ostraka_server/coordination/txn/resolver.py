@@ -159,15 +159,15 @@ class TxnResolver:
                 for name, record in table.items():
                     yield _AgedRecord(now - self._first_seen.get(name, now), group.shard, record)
 
-    def finish_committed(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
+    def finish_committed(self, attempt: Attempt, staged: Sequence[Staged], *, is_awaited: bool = False) -> None:
         """Start to apply a committed transaction in the other shards, and then to remove its commit record.
 
         The record is removed only once every shard has applied its part. A shard that asked for the outcome would
-        otherwise learn that the attempt was aborted.
+        otherwise learn that the attempt was aborted. With `is_awaited`, the shards do not delay their parts.
         """
         name = name_of(attempt)
         if name not in self._resolved:
-            self._start_once(name, self._resolve_and_forget(attempt, staged))
+            self._start_once(name, self._resolve_and_forget(attempt, staged, is_awaited))
 
     def abort(self, attempt: Attempt, staged: Sequence[Staged]) -> asyncio.Task[bool]:
         """Start to discard the staged parts of a transaction attempt that can never commit.
@@ -183,8 +183,8 @@ class TxnResolver:
     def _led_groups(self) -> Iterator[Group]:
         return (group for group in list(self._shards.local.groups.values()) if group.leads and group.has_state)
 
-    async def _resolve_and_forget(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        is_resolved = await self._resolve(attempt, staged, committed=staged)
+    async def _resolve_and_forget(self, attempt: Attempt, staged: Sequence[Staged], is_awaited: bool) -> None:
+        is_resolved = await self._resolve(attempt, staged, committed=staged, is_awaited=is_awaited)
         if not is_resolved:  # The next scan finds the commit record, and tries again.
             return
 
@@ -202,7 +202,14 @@ class TxnResolver:
         await self._shards.request(Command(forget=ForgetRequest(attempts=attempts)), max(map(self._deadline, attempts)))
         self._resolved.difference_update(map(name_of, attempts))
 
-    async def _resolve(self, attempt: Attempt, ranges: Sequence[Slice | Staged], committed: Sequence[Staged]) -> bool:
+    async def _resolve(
+        self,
+        attempt: Attempt,
+        ranges: Sequence[Slice | Staged],
+        committed: Sequence[Staged],
+        *,
+        is_awaited: bool = False,
+    ) -> bool:
         """Apply a transaction's `committed` parts and discard its others, in every shard with keys of `ranges`.
 
         Return whether all of those shards have done so.
@@ -211,7 +218,7 @@ class TxnResolver:
         deadline = self._deadline(attempt)
         # A shard may have been split since it staged its part, so each range is divided by the current layout.
         requests = (
-            ResolveRequest(attempt=attempt, start=keys.start, end=keys.end, staged=committed)
+            ResolveRequest(attempt=attempt, start=keys.start, end=keys.end, staged=committed, is_awaited=is_awaited)
             for part in ranges
             for keys in split(layout.within(part.start, part.end or None), part.start, part.end)
         )

@@ -98,8 +98,10 @@ class Waits:
         """
         if call.spec is RENEW:
             return self._renewal_delay.seconds(call, self._clock.now())
-        if call.spec is RESOLVE and call.parsed.resolve.staged and not self._claims:
-            return RESOLVE_DELAY_S
+        if call.spec is RESOLVE:
+            resolve = call.parsed.resolve
+            if resolve.staged and not resolve.is_awaited and not self._claims:
+                return RESOLVE_DELAY_S
         return 0.0
 
     def intercept_read(self, call: Call) -> bool:
