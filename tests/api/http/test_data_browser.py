@@ -308,6 +308,23 @@ async def test_a_queue_has_counts_holders_and_errors_in_pages(clock, monkeypatch
 
 
 @virtual_time
+async def test_a_preview_lists_the_jobs_of_a_long_queue_without_counting_them(clock, monkeypatch):
+    monkeypatch.setattr(queues, "PREVIEW_KEYS", 5)
+    site = Site(clock)
+    keys = Keys("long")
+    site.fill([*map(keys.job, range(1, 10)), keys.job(2) + CLAIM, keys.job(9) + CLAIM, Keys("short").job(1)])
+
+    listed = (await site.get("queues", preview=1))["queues"]
+    assert [queue["counts"] and queue["counts"]["ready"] for queue in listed] == [None, 1]
+
+    preview = await site.get("queue", queue="long", preview=1)
+    whole = await site.get("queue", queue="long")
+    assert (preview["counts"], whole["counts"]["running"]) == (None, 2)
+    assert preview["ready"] == whole["ready"]
+    assert [job["id"] for job in preview["running"]["jobs"]] == [2]
+
+
+@virtual_time
 async def test_a_user_sees_only_what_it_may_read(clock):
     site = Site(clock, "a")
     site.fill([b"a", b"a/own", b"a0", b"b/secret", Keys("a/mail").job(1), Keys("b/mail").job(1)])

@@ -284,6 +284,28 @@ def test_a_queue_lists_its_jobs_in_pages_and_a_failed_job_has_its_value_attempts
         assert viewer.text("#totals").split("\n")[:4] == ["State", "failed", "Attempts", "1"]
 
 
+HOLD_COUNTS = """
+const send = fetch, released = new Promise((resolve) => (window.release = resolve));
+window.fetch = async (address, options) => (address.includes("preview") || (await released), send(address, options));
+"""
+
+
+def test_a_long_queue_shows_its_jobs_before_its_counts(viewer, client):
+    client.queue("backlog").put_many(["job"] * 1234)
+    viewer.open("data#queues")
+    viewer.sees("1,234", "tbody")
+
+    viewer.window.execute_script(HOLD_COUNTS)
+    viewer.chooses("backlog")
+    viewer.sees("counting", "#totals")
+    assert viewer.column("ready", 1) == list(map(str, range(1, 21)))
+    viewer.sees("None has been found so far", "[data-key=running]")
+
+    viewer.window.execute_script("release()")
+    viewer.sees("1,234", "#totals")
+    viewer.sees("None.", "[data-key=running]")
+
+
 @pytest.mark.parametrize("label", ["put", "del"])
 def test_a_copied_command_fails_if_the_key_has_changed(viewer, client, cluster, tmp_path, label):
     (tmp_path / "FILE").write_text("mine")

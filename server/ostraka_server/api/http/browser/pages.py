@@ -116,9 +116,9 @@ def data_browser(
         ),
         "history": lambda reader, query: history_document(reader, query["key"], query.number("until")),
         "value": lambda reader, query: value_document(reader, query["key"], query.number("revision")),
-        "queues": lambda reader, query: queues_document(reader, query["from"]),
+        "queues": lambda reader, query: queues_document(reader, query["from"], bool(query["preview"])),
         "queue": lambda reader, query: queue_document(
-            reader, endpoint, query["queue"], {state: query[state] for state in STATES}
+            reader, endpoint, query["queue"], {state: query[state] for state in STATES}, bool(query["preview"])
         ),
         "job": lambda reader, query: job_document(
             reader, endpoint, query["queue"], query.number("job"), query.number("due"), bool(query["has_value"])

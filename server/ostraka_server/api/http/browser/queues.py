@@ -24,6 +24,8 @@ STATES: Final = ("running", "ready", "delayed", "failed")
 PAGE_QUEUES: Final = 20
 PAGE_JOBS: Final = 20
 READ_KEYS: Final = 100
+PREVIEW_KEYS: Final = 1000
+"""A *preview* does not count a queue with more keys, and looks for its running jobs only among this many."""
 TEXT_BYTES_MAX: Final = 4000
 """The size at which the text of a claim or an error is cut off. The SDK never writes a longer error."""
 
@@ -35,7 +37,7 @@ class _JobPage(NamedTuple):
     next: str | None
 
 
-async def queues_document(reader: Reader, first: bytes) -> Document:
+async def queues_document(reader: Reader, first: bytes, is_preview: bool) -> Document:
     """List one page of queues with their counts."""
     entries, following, _ = await list_prefix(reader, QUEUES, b"/", first, PAGE_QUEUES)
     queues: list[Document] = []
@@ -46,8 +48,8 @@ async def queues_document(reader: Reader, first: bytes) -> Document:
             break
         name = unquote_to_bytes(folder.removesuffix(b"/"))
         if entry.is_folder and name and reader.may_read(entry.key):
-            tally = await count_jobs(Keys(name), reader.range, with_times=False)
-            queues.append(name_of(name) | _counts(tally))
+            tally = await _tally(reader, Keys(name), is_preview)
+            queues.append(name_of(name) | {"counts": _counts(tally)})
 
     return {
         "queues": queues,
@@ -56,11 +58,13 @@ async def queues_document(reader: Reader, first: bytes) -> Document:
     }
 
 
-async def queue_document(reader: Reader, endpoint: str, name: bytes, cursors: Mapping[str, bytes]) -> Document:
+async def queue_document(
+    reader: Reader, endpoint: str, name: bytes, cursors: Mapping[str, bytes], is_preview: bool
+) -> Document:
     """Describe a queue, with one page of its jobs in each state. `cursors` has the start of each page, by state."""
     keys = _keys_of(name)
-    tally = await count_jobs(keys, reader.range, with_times=False)
-    running = [key for key in tally.running if key >= keys.jobs + cursors["running"]]
+    tally = await _tally(reader, keys, is_preview)
+    running = await _running_keys(reader, keys, keys.jobs + cursors["running"], tally)
     delayed = await reader.keys(keys.later + cursors["delayed"], keys.end, PAGE_JOBS + 1)
     failed = await reader.keys(keys.failed + cursors["failed"], after_prefix(keys.failed), PAGE_JOBS + 1)
     rows: dict[str, Iterable[KeyValue]] = {
@@ -120,6 +124,21 @@ def _keys_of(name: bytes) -> Keys:
     return Keys(name)
 
 
+async def _tally(reader: Reader, keys: Keys, is_preview: bool) -> Tally | None:
+    """Count the jobs of a queue, which scans it. Return None if it is too long for a preview."""
+    if is_preview and (await reader.keys(keys.failed, keys.end, PREVIEW_KEYS)).more:
+        return None
+    return await count_jobs(keys, reader.range, with_times=False)
+
+
+async def _running_keys(reader: Reader, keys: Keys, start: bytes, tally: Tally | None) -> list[bytes]:
+    """Return the keys of the running jobs from `start` on. Without a tally, only the first jobs are examined."""
+    if tally is not None:
+        return [key for key in tally.running if key >= start]
+    rows = (await reader.keys(start, after_prefix(keys.jobs), PREVIEW_KEYS)).kvs
+    return [row.key.removesuffix(CLAIM) for row in rows if row.key.endswith(CLAIM)]
+
+
 async def _ready_rows(reader: Reader, keys: Keys, start: bytes) -> Iterable[KeyValue]:
     """Return the jobs without a claim from `start` on: all of them, or more than a page."""
     ready: dict[bytes, KeyValue] = {}
@@ -148,7 +167,9 @@ async def _rows_of(reader: Reader, wanted: list[bytes]) -> list[KeyValue]:
     return rows
 
 
-def _counts(tally: Tally) -> Document:
+def _counts(tally: Tally | None) -> Document | None:
+    if tally is None:
+        return None
     return {"ready": tally.ready, "running": len(tally.running), "delayed": tally.delayed, "failed": tally.failed}
 
 

@@ -273,12 +273,16 @@ async function keyView(place, get, memory) {
   ];
 }
 
-const countOf = (counts, state) => whole.format(counts[state.toLowerCase()]);
+const countOf = (counts, state) => (counts ? whole.format(counts[state.toLowerCase()]) : "counting");
 
-async function queuesView(place, get) {
-  const { queues, next, is_restricted } = await get("queues", place);
+// Counting a long queue takes seconds, so the first request of a visit asks for a preview, which leaves such counts out.
+const withPreview = (place, memory) => ({ ...place, preview: "isPartial" in memory ? null : 1 });
+
+async function queuesView(place, get, memory) {
+  const { queues, next, is_restricted } = await get("queues", withPreview(place, memory));
+  memory.isPartial = queues.some((queue) => !queue.counts);
   const columns = { Queue: "name", ...Object.fromEntries(JOB_STATES.map((state) => [state, "number"])) };
-  const row = (queue) => [link(queue.text, { queue: queue.id }), ...JOB_STATES.map((state) => countOf(queue, state))];
+  const row = (queue) => [link(queue.text, { queue: queue.id }), ...JOB_STATES.map((state) => countOf(queue.counts, state))];
   return [section("title", "", () => [title("All queues")]), section("queues", [queues, next, is_restricted], () => [
     note(is_restricted && "Listing all queues needs the permission read on the prefix _recipes/queue/. Enter the name of a queue to open it."),
     table(columns, queues.map(row), is_restricted ? "" : "No queues found."),
@@ -297,15 +301,18 @@ const JOB_DETAILS = {
   delayed: ["Last error", (job) => plain(job.error)],
 };
 
-async function queueView(place, get) {
-  const queue = await get("queue", place);
+async function queueView(place, get, memory) {
+  const queue = await get("queue", withPreview(place, memory));
   const { name, counts } = queue;
-  const jobsSection = ([state, [detailHeading, detailOf]]) => section(state, queue[state], () => {
+  memory.isPartial = !counts;
+
+  const ifEmpty = (state) => (state === "running" && !counts ? "None has been found so far." : "None.");
+  const jobsSection = ([state, [detailHeading, detailOf]]) => section(state, [queue[state], ifEmpty(state)], () => {
     const addressOfJob = (job) => ({ queue: name.id, job: job.id, due: state === "delayed" ? job.time_ms : null });
     const row = (job) => [link(job.id, addressOfJob(job)), job.attempts, timeOf(job), detailOf(job)];
     return [
       title(`${state[0].toUpperCase()}${state.slice(1)} jobs`),
-      table({ Job: "", Attempts: "number", [TIME_HEADINGS[state]]: "time", [detailHeading]: "name" }, queue[state].jobs.map(row), "None."),
+      table({ Job: "", Attempts: "number", [TIME_HEADINGS[state]]: "time", [detailHeading]: "name" }, queue[state].jobs.map(row), ifEmpty(state)),
       pager(place, state, queue[state].next),
     ];
   });
@@ -455,7 +462,7 @@ async function refresh(current) {
   const tookMs = performance.now() - began;
   const pause = Math.min(Math.max(EVERY_MS, PAUSE_FACTOR * Math.min(tookMs, current.tookMs)), PAUSE_MAX_MS);
   current.tookMs = tookMs;
-  current.timer = setTimeout(() => (document.hidden ? document.body.classList.add("outdated") : refresh(current)), pause);
+  current.timer = setTimeout(() => (document.hidden ? document.body.classList.add("outdated") : refresh(current)), current.memory.isPartial ? 0 : pause);
 }
 
 let scope = ""; // The id of the open folder, within which the search field finds names.
