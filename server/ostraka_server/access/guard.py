@@ -255,7 +255,7 @@ class ClientCaller(Caller):
     @property
     def problem(self) -> Reply | None:
         """The error that says why the caller is not identified, or None if it is."""
-        return Condition.UNAUTHENTICATED.reply(self._authentication.problem) if self._identify() is None else None
+        return self._unauthenticated_error(self._authentication.problem) if self._identify() is None else None
 
     @property
     def is_anonymous(self) -> bool:
@@ -296,6 +296,10 @@ class ClientCaller(Caller):
         caller = ClientCaller(self._guard, Credentials([SCHEME + token], is_private=own.is_private, peer=own.peer))
         caller._is_etcd_rpc = self._is_etcd_rpc
         return caller
+
+    def _unauthenticated_error(self, why: str) -> Reply:
+        """Return an error with the cluster's id, by which a client notices that the cluster has been replaced."""
+        return Condition.UNAUTHENTICATED.reply(why, cluster=self._source.cluster)
 
     def _read_credentials(self) -> Credentials:
         if not isinstance(self._credentials, Credentials):
@@ -365,7 +369,7 @@ class ClientCaller(Caller):
         has_token = credentials.token_hash or credentials.flaw
         why = self._guard.admission.explain(self._authenticate().problem if has_token else "")
         self._guard.audit.unauthenticated(self.peer, operation, why, enforced=True)
-        return Condition.UNAUTHENTICATED.reply(why, cluster=source.cluster)
+        return self._unauthenticated_error(why)
 
     def _authenticate(self) -> Authentication:
         """Check the credentials against the current policy, without adopting the identity and its limits."""
@@ -756,9 +760,7 @@ class ClientCaller(Caller):
             enforced=enforced,
             user=self._authentication.expired_user,
         )
-        if not enforced:
-            return None
-        return Condition.UNAUTHENTICATED.reply(self._authentication.problem, cluster=self._source.cluster)
+        return self._unauthenticated_error(self._authentication.problem) if enforced else None
 
     def _deny(self, identity: Identity, operation: str, need: Need | None) -> Reply | None:
         enforced = self._source.policy.mode == ACCESS_ON
