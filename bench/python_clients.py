@@ -10,7 +10,7 @@ The default rounds take about 4 minutes in total. Set BENCH_ETCD to use another 
 With --other, a checkout or a wheel of another version takes the place of etcd. Such a run, or one that leaves out
 loads, prints a line for each load instead of the tables:
 
-    python -m bench.python_clients --other ../before --balancer weighted --operations Get --shapes "1 thread"
+    python -m bench.python_clients --other ../before --operations Get --shapes "1 thread"
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ def main() -> None:
     parser = comparison.parser("python_clients", __doc__, rounds=5, seconds=4.0)
     parser.add_argument("--json", action="store_true", help="also print the figures as one line of JSON")
     parser.add_argument("--other", help="compare with this checkout or wheel instead of etcd")
-    parser.add_argument("--balancer", choices=BALANCERS, default="round_robin", help="(default: %(default)s)")
+    parser.add_argument("--balancer", choices=BALANCERS, default="weighted", help="(default: %(default)s)")
     parser.add_argument("--operations", nargs="+", choices=OPERATIONS, default=list(OPERATIONS), help="(default: all)")
     parser.add_argument("--shapes", nargs="+", choices=SHAPES, default=list(SHAPES), help="(default: all)")
     options = parser.parse_args()

@@ -133,6 +133,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("other", nargs="?", type=Path, help="a checkout to compare with")
     parser.add_argument("--seconds", type=float, default=2.0, help="the duration of each phase")
+    parser.add_argument("--rounds", type=int, default=3, help="the runs of each checkout, which take turns")
     parser.add_argument("--json", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
 
@@ -142,10 +143,12 @@ def main() -> None:
         print(json.dumps(figures))
         return
 
-    here = _figures_of(ROOT, options)
-    there = {} if options.other is None else _figures_of(options.other, options)
-    for name, value in here.items():
-        print(f"{name:44}{value:10.2f}" + (f"  ({there[name]:.2f})" if there else ""))
+    checkouts = [ROOT] if options.other is None else [ROOT, options.other]
+    rounds = [[_figures_of(checkout, options) for checkout in checkouts] for _ in range(options.rounds)]
+    print(f"{'Median':44}{'here':>10}{'other' if options.other else '':>10}")
+    for name in rounds[0][0]:
+        medians = [statistics.median(figures[name] for figures in runs) for runs in zip(*rounds, strict=True)]
+        print(f"{name:44}" + "".join(f"{median:10.2f}" for median in medians))
 
 
 if __name__ == "__main__":

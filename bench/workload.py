@@ -22,7 +22,7 @@ class Workload:
     seconds: float = 10.0  # The measured time. Requests that are scheduled within it count.
     warm_up_seconds: float = 1.0  # The unmeasured load before the measured time.
     timeout_s: float = 5.0  # The timeout of each request.
-    balancer: str = "round_robin"  # An SDK balancer, or "leader" to read from the first shard's leader.
+    balancer: str = "weighted"  # An SDK balancer, or "leader" to read from the first shard's leader.
     value_bytes: tuple[int, int] = (128, 128)  # The inclusive bounds of a uniform distribution.
     keys: int = 10_000
     zipfian: float = 0.0  # The exponent of key popularity, or 0 for a uniform distribution.

@@ -43,6 +43,11 @@ class Stopwatch:
         if not self._is_trial:
             self.idle_share = min(self._share(3 * SAMPLE_S) for _ in range(3))
 
+    def pause(self, seconds: float) -> None:
+        """Let the cluster finish its background work, unless this is a trial."""
+        if not self._is_trial:
+            time.sleep(seconds)
+
     @contextmanager
     def writing(self) -> Iterator[None]:
         """Time a block, including the work that followers and flushes do after its last response."""

@@ -44,6 +44,7 @@ def _enter(side: Side, shards: int, repetitions: int, create: Callable[[], Abstr
 def idle_for_2_s(side: Side, shards: int) -> None:
     _split(side, shards)
     stopwatch = side.nodes.stopwatch
+    stopwatch.pause(15)  # After many splits, the nodes are still moving leaders and dropping the parents' rows.
     idle_share = stopwatch.idle_share
     stopwatch.idle_share = 0  # This row measures what all others exclude.
     with side.reading():
