@@ -153,7 +153,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             One result for each key, in the order of `keys`. It is None if the key does not exist.
 
         Raises:
-            Compacted: The call has taken so long that the cluster no longer keeps its snapshot.
+            Compacted: The call has outlasted the history that the cluster keeps for its snapshot.
             OstrakaError: A read failed, as in `get`.
 
         Example:

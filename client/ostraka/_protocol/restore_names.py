@@ -1,4 +1,4 @@
-"""The name under which the shards record a restore. It tells people and nodes where the data has come from."""
+"""The name under which the shards record a restore. It identifies the origin of the data."""
 
 from __future__ import annotations
 

@@ -229,7 +229,7 @@ class ReplyBuilder:
         header.node = self._node
         header.ballot_round = ballot_round
         header.revision = revision
-        # One shard orders all writes by itself, and its children inherit its clock.
+        # A single shard's log already orders all writes, and its children inherit its clock.
         if self._replica is not None and not self._replica.machine.key_range.has_all_keys:
             header.time = self._replica.machine.timeline.now
 

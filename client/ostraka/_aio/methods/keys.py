@@ -326,7 +326,7 @@ class KeyMethods(BaseClient):
             One result for each key, in the order of `keys`. It is None if the key does not exist.
 
         Raises:
-            Compacted: The call has taken so long that the cluster no longer keeps its snapshot.
+            Compacted: The call has outlasted the history that the cluster keeps for its snapshot.
             OstrakaError: A read failed, as in `get`.
 
         Example:

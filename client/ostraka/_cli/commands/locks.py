@@ -67,7 +67,7 @@ holder_options = stacked(
         default=5.0,
         metavar="SECONDS",
         help="Time between SIGTERM and SIGKILL when the command's processes have to be stopped. Before the lock "
-        "expires, it is at most a third of the TTL. [default: 5]",
+        "expires, it is at most TTL/3. [default: 5]",
     ),
     click.option(
         "--leave-background",

@@ -30,7 +30,7 @@ from ostraka._util.clock import Clock
 GRACE_SHARE_MAX = 1 / 3
 """The fraction of the TTL by which SIGTERM can precede the expiry. Renewals have another third in which to succeed."""
 DEADLINES_PER_TTL = 10
-"""How often the supervisor is told the expiry. If this process freezes, the job loses at most that part of the TTL."""
+"""The updates of the supervisor's deadline per TTL. If this process freezes, the job loses at most one interval."""
 KILL_PASSES = 50
 """The number of SIGKILLs after which a process is reported as impossible to stop."""
 KILL_INTERVAL_S = 0.1
@@ -144,13 +144,13 @@ class GuardedCommand:
         """Set `_endangered` if the lock is lost, or if only the time between SIGTERM and SIGKILL is left of it."""
         lost = self._guard.lost
         grace_s = min(self._policy.kill_after, self._guard.ttl * GRACE_SHARE_MAX)
-        while not lost.is_set() and (left_s := self._expiry() - grace_s - self._clock.now()) > 0:
+        while not lost.is_set() and (left_s := self._update_deadline() - grace_s - self._clock.now()) > 0:
             pause_s = min(left_s, self._guard.ttl / DEADLINES_PER_TTL)
             await (lost.wait() if math.isinf(pause_s) else self._wait_for(lost, pause_s))
         self._endangered.set()
 
-    def _expiry(self) -> float:
-        """Return the lock's expiry, ignoring a forced release, and make it the child's deadline."""
+    def _update_deadline(self) -> float:
+        """Make the lock's current expiry the child's deadline, and return it. A forced release does not lower it."""
         self._expires_at = max(self._expires_at, self._guard.valid_until())
         self._child.set_deadline(self._expires_at)
         return self._expires_at
@@ -162,7 +162,7 @@ class GuardedCommand:
         kill_at = self._clock.now() + self._policy.kill_after
 
         def grace_left_s() -> float:
-            return min(kill_at, self._expiry()) - self._clock.now()
+            return min(kill_at, self._update_deadline()) - self._clock.now()
 
         if grace_left_s() > 0:
             child.terminate(force=False)

@@ -187,7 +187,7 @@ class Timeline:
         self._recent_late = [] if kept_after is None else _after(self._recent_late, kept_after)
 
     def _merge_old_spans(self) -> None:
-        """Make the spans longer, in proportion to their age, until a quarter of both limits is free."""
+        """Make the spans longer, in proportion to their age, until 25 % of both limits is free."""
         spans_per_age = SPANS_MAX
         while spans_per_age and (4 * len(self._spans) > 3 * SPANS_MAX or 4 * self._late_in_spans > 3 * LATE_MAX):
             merged = self._spans[:1]
