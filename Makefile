@@ -86,7 +86,7 @@ static-types-darwin:
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin -p ostraka -p ostraka_server
 
 static-types-win32:
-	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude 'cli/(dev/|commands/(dev|serve))|ostraka/(testing|_devcluster)/'
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude '_cli/(dev/|commands/(dev|serve))|ostraka/testing/'
 
 # In a new checkout, every pytest worker would compile every test module. This does it once, while mypy uses another core.
 # It ignores errors, because the test run reports them.

@@ -89,8 +89,9 @@ class SupervisedChild(Child):
         try:
             os.set_inheritable(writer, True)
             os.set_inheritable(reader, True)
-            os.set_blocking(reader, False)
-            os.set_blocking(self._deadlines, False)
+            if sys.platform != "win32":  # This is always true, but the types are also checked for Windows.
+                os.set_blocking(reader, False)
+                os.set_blocking(self._deadlines, False)
             arguments = subreaper.command_line(writer, reader, mask, command)
             self._supervisor = subprocess.Popen(arguments, env=environment, pass_fds=_inheritable_descriptors())
         except OSError:
