@@ -49,7 +49,7 @@ def put(side: Side, keys: int) -> None:
 
 @row(1, CONSTANT, ETCD)
 def lock(side: Side, keys: int) -> None:
-    _short(side, keys, "lock {name} true")
+    _short(side, keys, "lock {name}-lock true")  # etcd would take the row's keys under `{name}/` for holders.
 
 
 @row(1, CONSTANT, ETCD)
