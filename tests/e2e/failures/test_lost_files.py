@@ -18,7 +18,7 @@ import pytest
 from ostraka._cli.survey import survey
 from ostraka._protocol.health.verdict import verdict_of
 from ostraka.aio import Client
-from ostraka.errors import OutcomeUnknown, Overloaded
+from ostraka.errors import OutcomeUnknown, Overloaded, Retryable
 from ostraka_server.disk.files_in_use import INSPECTION_INTERVAL_S
 from tests.disk.tampering import TAMPERINGS, Noticed, Tampering, nothing
 from tests.e2e.commands import OSTRAKA, output
@@ -82,7 +82,7 @@ async def until_reported(client: Client, nodes: int) -> None:
 async def check_all_nodes(cluster: Cluster, client: Client, writer: Writer, row: Tampering) -> None:
     """Check that the cluster stops acknowledging writes, and that a backup has all acknowledged ones."""
     before = len(writer.acknowledged)
-    with suppress(OutcomeUnknown, Overloaded):
+    with suppress(OutcomeUnknown, Retryable):  # A write may also time out while it waits for a leader.
         await writer.write(WRITES_PER_SEGMENT, timeout_s=1)
     if row.noticed is Noticed.AT_THE_NEXT_SYNC:
         assert len(writer.acknowledged) == before

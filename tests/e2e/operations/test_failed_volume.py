@@ -48,4 +48,6 @@ def test_an_io_error_at_any_step_of_a_start_is_temporary(failing, tmp_path):
         addresses = [f"127.0.0.1:{port}" for port in ports]
         result = run(sys.executable, "-c", PROGRAM, str(tmp_path / "data"), failing, *addresses)
     assert result.returncode == 1, result.stderr
-    assert result.stderr.splitlines()[-1].startswith("ostraka: ") and "Traceback" not in result.stderr
+    # The program's client logs to the same stream, so the node's error need not be the last line.
+    assert any(line.startswith("ostraka: ") for line in result.stderr.splitlines()), result.stderr
+    assert "Traceback" not in result.stderr
