@@ -10,8 +10,9 @@ from unittest.mock import patch
 import pytest
 
 from ostraka._aio.queue.producer import PUT
+from ostraka._core.calls import many_gets
 from ostraka._core.calls.snapshots import read_range, take_snapshot
-from ostraka.errors import Compacted
+from ostraka.errors import Compacted, Retryable
 from ostraka.txn import Put
 from ostraka.v1.access_pb2 import READ, AccessGrant
 from ostraka.v1.exchange_pb2 import Command
@@ -260,5 +261,25 @@ def test_a_cache_of_one_shard_waits_for_a_transaction_that_precedes_a_write() ->
                 assert list(cache) == []
             await cluster.until(lambda: len(cache) > 0, 5)
             assert sorted(cache) == [b"x", b"y"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("options", [{}, {"min_revision": 1}], ids=["batched", "with options"])
+def test_a_small_get_many_has_one_timeout_for_its_snapshot_and_its_keys(options) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        await client.get_many(["a", "z"])
+
+        async def slow_snapshot(*arguments):
+            position = await take_snapshot(*arguments)
+            await cluster.sleep(1.5)
+            cluster.cut_off(cluster.nodes, 10.0, clients_too=True)
+            return position
+
+        began = cluster.now
+        with patch.object(many_gets, "take_snapshot", slow_snapshot), pytest.raises(Retryable):
+            await client.get_many(["a", "z"], timeout=2.0, **options)
+        assert cluster.now - began < 2.25
 
     run(scenario)

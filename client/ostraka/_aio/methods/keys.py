@@ -750,8 +750,8 @@ class KeyMethods(BaseClient):
         seconds = self._core.seconds(timeout)
         pacer = pacer_for(lambda: self._core.caller, self._core.clock, seconds)
 
-        async def get(key_options: ReadOptions, key: bytes) -> KeyValue | None:
-            reply = await self._get(key, key_options, seconds)
+        async def get(key_options: ReadOptions, timeout_s: float, key: bytes) -> KeyValue | None:
+            reply = await self._get(key, key_options, timeout_s)
             return get_result(reply.get)
 
         return ManyGets(self._core.caller, self._core.batcher, get, options, pacer, seconds)

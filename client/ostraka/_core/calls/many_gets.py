@@ -9,10 +9,11 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
+from math import inf
 from typing import Final
 
 from ostraka._core.calls.batcher import Batcher
-from ostraka._core.calls.bulk import WINDOW_BYTES, BulkRead, WindowSize, key_windows
+from ostraka._core.calls.bulk import WINDOW_BYTES, WINDOW_KEYS, BulkRead, WindowSize, key_windows
 from ostraka._core.calls.caller import ClusterCaller
 from ostraka._core.calls.snapshots import take_snapshot
 from ostraka._protocol.codec import ReadOptions, at_ms_of, by_key
@@ -28,6 +29,8 @@ ONE_REQUEST_KEYS_MAX: Final = 4096
 """The number of keys that a node reads for one request."""
 NAMED_BYTES_MAX: Final = 4096
 """A request for a snapshot names keys singly up to this total size, and otherwise one range for each shard."""
+TIMEOUT_S_MIN: Final = 0.001
+"""The timeout of a request that begins at the deadline, so that it fails like any other."""
 
 _NO_OPTIONS: Final = ReadOptions()
 
@@ -35,13 +38,13 @@ Get = Callable[[bytes], Awaitable[KeyValue | None]]
 
 
 class ManyGets:
-    """Executes one `get_many`. `get` reads a key with options, in a request of its own."""
+    """Executes one `get_many`. `get` reads a key with options and a timeout, in a request of its own."""
 
     def __init__(
         self,
         caller: ClusterCaller,
         batcher: Batcher,
-        get: Callable[[ReadOptions, bytes], Awaitable[KeyValue | None]],
+        get: Callable[[ReadOptions, float, bytes], Awaitable[KeyValue | None]],
         options: ReadOptions,
         pacer: BulkPacer,
         timeout: float,
@@ -52,9 +55,14 @@ class ManyGets:
         self._options = options
         self._pacer = pacer
         self._timeout = timeout
+        self._deadline = inf
 
     async def read(self, keys: list[bytes]) -> list[KeyValue | None]:
         """Return the results in the order of the keys, or raise the first error."""
+        # The timeout is that of a batch, so the snapshot and the reads of a single batch share it.
+        if len(keys) <= WINDOW_KEYS:
+            self._deadline = self._pacer.clock.now() + self._timeout
+
         options = self._options
         if options.revision is not None or options.serializable or options.max_staleness is not None:
             return await self._read_each(keys, options)
@@ -73,16 +81,22 @@ class ManyGets:
             del unread[: page.count]
         else:
             at_ms = 0 if options.at is None else at_ms_of(options.at)
-            position = await take_snapshot(self._caller, list(self._ranges_of(unread)), self._timeout, at_ms)
+            position = await take_snapshot(self._caller, list(self._ranges_of(unread)), self._next_timeout(), at_ms)
 
         if position is None:
             results = await self._read_each(unread, options)
         elif options.min_revision is None:
-            results = await self._read_windows(unread, self._batcher.getter_at(position, self._timeout), WindowSize())
+            get = self._batcher.getter_at(position, self._next_timeout())
+            results = await self._read_windows(unread, get, WindowSize())
         else:
             results = await self._read_each(unread, replace(options, at=None, revision=position))
         found.update(zip(unread, results, strict=True))
         return list(map(found.get, keys))
+
+    def _next_timeout(self) -> float:
+        """Return the timeout of the requests that begin now."""
+        left_s = self._deadline - self._pacer.clock.now()
+        return min(self._timeout, max(left_s, TIMEOUT_S_MIN))
 
     async def _read_in_one_shard(self, keys: Sequence[bytes]) -> RangeResponse | None:
         """Read the first of the sorted keys with one request. Return None if one request cannot name them all."""
@@ -111,9 +125,10 @@ class ManyGets:
             yield group[0], next_key(group[-1])
 
     async def _read_each(self, keys: list[bytes], options: ReadOptions) -> list[KeyValue | None]:
+        timeout = self._next_timeout()
         if options == _NO_OPTIONS:
-            return await self._read_windows(keys, partial(self._batcher.get, timeout=self._timeout), WindowSize())
-        return await self._read_windows(keys, partial(self._get, options), WindowSize(is_batched=False))
+            return await self._read_windows(keys, partial(self._batcher.get, timeout=timeout), WindowSize())
+        return await self._read_windows(keys, partial(self._get, options, timeout), WindowSize(is_batched=False))
 
     async def _read_windows(self, keys: list[bytes], get: Get, limits: WindowSize) -> list[KeyValue | None]:
         bulk = BulkRead(get, limits, self._pacer, self._timeout)
