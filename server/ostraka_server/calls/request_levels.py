@@ -53,6 +53,7 @@ IGNORABLE: Final[Mapping[str, str]] = {
     "ostraka.v1.ResponseHeader.time": "It is 0 in the responses that a commit carries.",
     "ostraka.v1.ErrorDetail.cluster": "It is 0 in the errors that a commit carries.",
     "ostraka.v1.Staged.time": "It has no effect in a shard without a logical clock.",
+    "ostraka.v1.ResolveRequest.is_awaited": "An older leader only proposes the request up to 10 ms later.",
     "ostraka.v1.RangeRequest.key_filter": "It is a hint, which no node uses in a transaction.",
     **{f"ostraka.v1.KeyFilter.{name}": "It is part of that hint." for name in ("suffix", "offset", "below")},
 }
