@@ -306,6 +306,25 @@ def test_a_long_queue_shows_its_jobs_before_its_counts(viewer, client):
     viewer.sees("None.", "[data-key=running]")
 
 
+LIMIT_COUNTS = """
+const send = fetch, schedule = setTimeout;
+const limited = () => Response.json({ error: "over the rate limit" }, { status: 429 });
+window.fetch = async (address, options) => (address.includes("preview") ? send(address, options) : limited());
+window.setTimeout = (run, ms) => (String(run).includes("refresh") && (window.pauseMs = ms), schedule(run, ms));
+"""
+
+
+def test_a_rate_limit_after_a_preview_is_followed_by_a_pause(viewer, client):
+    client.queue("limited").put_many(["job"] * 1111)
+    viewer.open("data#queues")
+    viewer.sees("1,111", "tbody")
+
+    viewer.window.execute_script(LIMIT_COUNTS + "location.hash = 'queue=limited';")
+    viewer.sees("counting", "#totals")
+    viewer.sees("over the rate limit")
+    assert viewer.window.execute_script("return pauseMs") > 0
+
+
 @pytest.mark.parametrize("label", ["put", "del"])
 def test_a_copied_command_fails_if_the_key_has_changed(viewer, client, cluster, tmp_path, label):
     (tmp_path / "FILE").write_text("mine")

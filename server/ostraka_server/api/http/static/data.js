@@ -454,6 +454,7 @@ async function refresh(current) {
     restorePosition(current.takesFocus);
     current.hasData = true;
   } catch (error) {
+    current.memory.isPartial = false; // A failed request is repeated only after the usual pause.
     if (error.status !== 429) current.memory = {}; // Reading everything again would exceed a rate limit again.
     for (const element of main.children) element.shown = null; // A restored cluster may have other values at the same revisions.
     if (signal.aborted || !reportFailure(error, current.hasData)) return;
