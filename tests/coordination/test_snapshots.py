@@ -250,6 +250,25 @@ def test_get_many_needs_only_the_shards_of_its_keys() -> None:
     run(scenario)
 
 
+def test_get_many_reads_a_shard_that_is_split_after_its_snapshot() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        await client.put_many(dict.fromkeys("axyz", "old"))
+
+        async def snapshot_and_split(*arguments):
+            position = await take_snapshot(*arguments)
+            other = cluster.client()
+            await other.split("y")
+            await other.put_many(dict.fromkeys("xyz", "new"))
+            return position
+
+        with patch.object(many_gets, "take_snapshot", snapshot_and_split):
+            rows = await client.get_many(list("zyxa"), timeout=30)
+        assert [(row.key.decode(), row.text) for row in rows] == [(key, "old") for key in "zyxa"]
+
+    run(scenario)
+
+
 def test_a_cache_of_one_shard_waits_for_a_transaction_that_precedes_a_write() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)

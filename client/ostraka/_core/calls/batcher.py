@@ -18,13 +18,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from functools import cache, partial
+from functools import partial
 from itertools import takewhile
 from typing import Any, Final, Generic, Literal, TypeVar
 
+from ostraka._core.calls.bulk import TIMEOUT_S_MIN, read_window
 from ostraka._core.calls.caller import ClusterCaller
 from ostraka._core.calls.snapshots import read_checking_cluster
 from ostraka._core.calls.writer import Writer
@@ -73,6 +73,8 @@ first 250 ms.
 """
 _ROUNDING_MARGIN: Final = 1.001
 """A timeout that is computed from a deadline can exceed the default by a rounding error, which this factor covers."""
+_PARTIAL_REJECTIONS: Final = (InvalidRequest, TooLarge, NotUpgraded, PermissionDenied)
+"""The rejections of a batch that may concern only one of its calls."""
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
@@ -140,20 +142,23 @@ class Batcher:
         """Return a coroutine that reads a key at a leader that may have been replaced. Validate the result."""
         return self._unconfirmed_gets.call(key, key, timeout)
 
-    def getter_at(self, position: Position, timeout: float) -> Callable[[bytes], Awaitable[KeyValue | None]]:
-        """Return a function that reads a key at the position of a snapshot. Its calls share batches with no others."""
-        starts = [part.start for part in position.wire.parts]
-        revisions = [part.revision for part in position.wire.parts]
+    async def get_batch_at(self, position: Position, keys: list[bytes], timeout: float) -> Sequence[KeyValue | None]:
+        """Read keys of one part of a snapshot's position as one batch. A full response has only the first results."""
 
         def read(command: Command, key: bytes, timeout: float) -> Awaitable[Reply]:
             return read_checking_cluster((position.cluster,), self._caller, self._read(command, key, timeout))
 
-        @cache
-        def queue_at(revision: int) -> _BatchQueue[bytes, KeyValue | None]:
-            send = partial(self._send_gets, read, revision=revision)
-            return _BatchQueue(send, self._caller, self._clock, writer=None, default_timeout=timeout)
+        revision = position.revision_of(keys[0])
+        deadline = self._clock.now() + timeout
+        try:
+            return await self._send_gets(read, keys, timeout, revision=revision)
+        except _PARTIAL_REJECTIONS:
+            if len(keys) == 1:
+                raise
 
-        return lambda key: queue_at(revisions[bisect_right(starts, key) - 1]).call(key, key, timeout)
+        left_s = max(deadline - self._clock.now(), TIMEOUT_S_MIN)
+        results = await read_window(lambda key: self._send_gets(read, [key], left_s, revision=revision), keys)
+        return [result for (result,) in results]
 
     async def write(self, command: Command, key: bytes, timeout: float) -> Reply:
         """Execute any write that a `BatchRequest` accepts, and return its successful reply."""
@@ -506,11 +511,10 @@ class _BatchQueue(Generic[Request, Result]):
         self._in_flight[batch.lane] = batch
         try:
             results = await self._send([call.request for call in calls], batch.deadline - batch.sent_at)
-        except (InvalidRequest, TooLarge, NotUpgraded, PermissionDenied) as rejection:
+        except _PARTIAL_REJECTIONS as rejection:
             if len(calls) == 1:
                 batch.fail(rejection)
                 return
-            # The rejection may concern only one call.
             for call in calls:
                 self._resend([call], batch)
         except Exception as error:  # Even a bug must fail the calls, or they would wait forever.

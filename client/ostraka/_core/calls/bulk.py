@@ -1,4 +1,4 @@
-"""Reads or writes any number of keys, as concurrent single calls that the batcher combines, or in transactions.
+"""Reads or writes any number of keys, in groups of one shard, or as single calls that the batcher combines.
 
 1. The keys are taken from the caller's iterable one window at a time, which bounds the memory and the load.
 2. A window starts after every call of the previous one has ended. No call is left running after an error.
@@ -9,10 +9,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from itertools import groupby
+from itertools import chain, groupby
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast
 
@@ -29,8 +29,13 @@ WINDOW_BYTES: Final = 1 << 20
 """A window ends with the key or value that brings it to this size, or to the size to which it has grown."""
 UNBATCHED_SCALE_MAX: Final = 3
 """Limits the growth for gets with options. Each is a request of its own, of which a stream can have 4,096."""
+TIMEOUT_S_MIN: Final = 0.001
+"""The timeout of a request that begins at the deadline, so that it fails like any other."""
 
 Result = TypeVar("Result")
+Keys = TypeVar("Keys", bytes, list[bytes])
+ReadFirst: TypeAlias = Callable[[list[bytes], float], Awaitable[Sequence[Result]]]
+"""Reads keys within a timeout, and returns the results of at least the first one, in order."""
 Entry = TypeVar("Entry", bound=bytes | tuple[bytes, bytes])
 Items: TypeAlias = Mapping[Any, Bytes] | Iterable[tuple[Bytes, Bytes]]
 """The argument of `put_many`. The key type of a mapping is invariant, so it cannot be given as a union."""
@@ -90,8 +95,8 @@ def _windows(keys: Iterable[Bytes], limits: WindowSize, *, single_call: str) -> 
         yield window
 
 
-async def read_window(get: Callable[[bytes], Awaitable[Result]], keys: list[bytes]) -> list[Result]:
-    """Read the keys concurrently, and return the results in order or raise the first error."""
+async def read_window(get: Callable[[Keys], Awaitable[Result]], keys: Iterable[Keys]) -> list[Result]:
+    """Read keys or groups of keys concurrently, and return the results in order or raise the first error."""
     outcomes = await asyncio.gather(*map(get, keys), return_exceptions=True)
     for outcome in outcomes:
         if isinstance(outcome, BaseException):
@@ -103,19 +108,26 @@ class BulkRead(Generic[Result]):
     """Reads the windows of one `get_many`."""
 
     def __init__(
-        self, get: Callable[[bytes], Awaitable[Result]], limits: WindowSize, pacer: BulkPacer, timeout: float
+        self,
+        read_first: ReadFirst[Result],
+        groups_of: Callable[[list[bytes]], Iterable[list[bytes]]],
+        limits: WindowSize,
+        pacer: BulkPacer,
+        timeout: float,
     ) -> None:
+        """Prepare the call. `groups_of` divides a window into consecutive keys that `read_first` accepts together."""
         self.limits = limits
-        self._get = get
+        self._read_first = read_first
+        self._groups_of = groups_of
         self._pacer = pacer
         self._timeout = timeout
 
     async def read(self, keys: list[bytes]) -> list[Result]:
-        """Read the keys concurrently, and return the results in order or raise the first error."""
-        window = _WindowRead(self._get, self._pacer.clock, self._timeout, key_count=len(keys))
-        results = await read_window(window.get, keys)
+        """Read the groups of the keys concurrently, and return the results in order or raise the first error."""
+        window = _WindowRead(self._read_first, self._pacer.clock, self._timeout, key_count=len(keys))
+        results = await read_window(window.read_group, self._groups_of(keys))
         await self.limits.adapt(self._pacer, window.began, keys[-1], len(keys), sum(map(len, keys)))
-        return results
+        return list(chain.from_iterable(results))
 
 
 class _WindowRead(Generic[Result]):
@@ -125,10 +137,8 @@ class _WindowRead(Generic[Result]):
     `WINDOW_KEYS` keys, as long as values are still arriving in the second half of each timeout.
     """
 
-    def __init__(
-        self, get: Callable[[bytes], Awaitable[Result]], clock: Clock, timeout: float, *, key_count: int
-    ) -> None:
-        self._get = get
+    def __init__(self, read_first: ReadFirst[Result], clock: Clock, timeout: float, *, key_count: int) -> None:
+        self._read_first = read_first
         self._clock = clock
         self._timeout = timeout
         self._retries_max = (key_count - 1) // WINDOW_KEYS
@@ -136,22 +146,26 @@ class _WindowRead(Generic[Result]):
         self._progressed_at = self.began
         """The time at which the latest value of any key has arrived."""
 
-    async def get(self, key: bytes) -> Result:
-        """Read one key of the window."""
+    async def read_group(self, keys: list[bytes]) -> list[Result]:
+        """Read one group of the window. The requests that follow a full response share the timeout of the first."""
+        results: list[Result] = []
         sent_at = self.began
+        left_s = self._timeout
         retries_left = self._retries_max
-        while True:
+        while len(results) < len(keys):
             try:
-                result = await self._get(key)
+                results += await self._read_first(keys[len(results) :], left_s)
             except DeadlineExceeded:
                 is_stalled = self._progressed_at < sent_at + self._timeout / 2
                 if not retries_left or is_stalled:
                     raise
                 sent_at = self._clock.now()
+                left_s = self._timeout
                 retries_left -= 1
             else:
                 self._progressed_at = self._clock.now()
-                return result
+                left_s = max(sent_at + self._timeout - self._progressed_at, TIMEOUT_S_MIN)
+        return results
 
 
 def item_windows(items: Items, limits: WindowSize) -> Iterator[Collection[tuple[bytes, bytes]]]:

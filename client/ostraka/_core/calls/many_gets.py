@@ -5,15 +5,16 @@ One response of one shard is already a snapshot. In any other case, the keys are
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import groupby
+from itertools import groupby, islice
 from math import inf
 from typing import Final
 
-from ostraka._core.calls.batcher import Batcher
-from ostraka._core.calls.bulk import WINDOW_BYTES, WINDOW_KEYS, BulkRead, WindowSize, key_windows
+from ostraka._core.calls.batcher import CALLS_MAX, Batcher
+from ostraka._core.calls.bulk import TIMEOUT_S_MIN, WINDOW_BYTES, WINDOW_KEYS, BulkRead, WindowSize, key_windows
 from ostraka._core.calls.caller import ClusterCaller
 from ostraka._core.calls.snapshots import take_snapshot
 from ostraka._protocol.codec import ReadOptions, at_ms_of, by_key
@@ -29,12 +30,8 @@ ONE_REQUEST_KEYS_MAX: Final = 4096
 """The number of keys that a node reads for one request."""
 NAMED_BYTES_MAX: Final = 4096
 """A request for a snapshot names keys singly up to this total size, and otherwise one range for each shard."""
-TIMEOUT_S_MIN: Final = 0.001
-"""The timeout of a request that begins at the deadline, so that it fails like any other."""
 
 _NO_OPTIONS: Final = ReadOptions()
-
-Get = Callable[[bytes], Awaitable[KeyValue | None]]
 
 
 class ManyGets:
@@ -86,8 +83,7 @@ class ManyGets:
         if position is None:
             results = await self._read_each(unread, options)
         elif options.min_revision is None:
-            get = self._batcher.getter_at(position, self._next_timeout())
-            results = await self._read_windows(unread, get, WindowSize())
+            results = await self._read_at(position, unread)
         else:
             results = await self._read_each(unread, replace(options, at=None, revision=position))
         found.update(zip(unread, results, strict=True))
@@ -124,15 +120,38 @@ class ManyGets:
             group = list(grouped)
             yield group[0], next_key(group[-1])
 
-    async def _read_each(self, keys: list[bytes], options: ReadOptions) -> list[KeyValue | None]:
-        timeout = self._next_timeout()
-        if options == _NO_OPTIONS:
-            return await self._read_windows(keys, partial(self._batcher.get, timeout=timeout), WindowSize())
-        return await self._read_windows(keys, partial(self._get, options, timeout), WindowSize(is_batched=False))
+    async def _read_at(self, position: Position, keys: list[bytes]) -> list[KeyValue | None]:
+        """Read sorted keys in batches. A task for each key would cost more than the node's work."""
+        starts = [part.start for part in position.wire.parts]
+        shard_of = self._caller.router.shard_of
 
-    async def _read_windows(self, keys: list[bytes], get: Get, limits: WindowSize) -> list[KeyValue | None]:
-        bulk = BulkRead(get, limits, self._pacer, self._timeout)
-        results: list[KeyValue | None] = []
-        for window in key_windows(keys, limits):
-            results += await bulk.read(window)
-        return results
+        def batches_of(window: list[bytes]) -> Iterator[list[bytes]]:
+            # The position may have been taken before or after a split that the router knows.
+            for _, grouped in groupby(window, lambda key: (bisect_right(starts, key), shard_of(key))):
+                while batch := list(islice(grouped, CALLS_MAX)):
+                    yield batch
+
+        read_batch = partial(self._batcher.get_batch_at, position)
+        bulk = BulkRead(read_batch, batches_of, WindowSize(), self._pacer, self._next_timeout())
+        return await _read_windows(keys, bulk)
+
+    async def _read_each(self, keys: list[bytes], options: ReadOptions) -> list[KeyValue | None]:
+        is_batched = options == _NO_OPTIONS
+
+        async def read_one(group: list[bytes], timeout: float) -> list[KeyValue | None]:
+            (key,) = group
+            return [await (self._batcher.get(key, timeout) if is_batched else self._get(options, timeout, key))]
+
+        limits = WindowSize(is_batched=is_batched)
+        return await _read_windows(keys, BulkRead(read_one, _singly, limits, self._pacer, self._next_timeout()))
+
+
+async def _read_windows(keys: list[bytes], bulk: BulkRead[KeyValue | None]) -> list[KeyValue | None]:
+    results: list[KeyValue | None] = []
+    for window in key_windows(keys, bulk.limits):
+        results += await bulk.read(window)
+    return results
+
+
+def _singly(keys: list[bytes]) -> list[list[bytes]]:
+    return [[key] for key in keys]
