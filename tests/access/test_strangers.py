@@ -15,6 +15,7 @@ from ostraka._protocol import tokens
 from ostraka._util.clock import BootClock, SystemWallClock
 from ostraka.errors import Status
 from ostraka.v1.access_pb2 import ACCESS_AUDIT, ACCESS_OFF, ACCESS_ON, Token, User
+from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.access.audit import AuditLog
 from ostraka_server.access.credentials import Credentials
 from ostraka_server.access.guard import Guard
@@ -26,6 +27,8 @@ from ostraka_server.api.http.page_server import PageServer, Restricted
 from ostraka_server.api.http.server import Page
 from ostraka_server.api.http.strangers import closed_to_strangers, metrics_page
 from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
+from ostraka_server.commands.table import PUT
 from ostraka_server.config import Address, Config, Tls
 from ostraka_server.metrics.registry import Metric, Metrics
 from tests.api.http.client import respond
@@ -119,6 +122,30 @@ def test_a_stream_that_a_token_has_opened_counts_once_when_its_user_is_looked_up
     assert (caller.name, usage.streams) == ("shop", 1)
     caller.close()
     assert usage.streams == 0
+
+
+@pytest.mark.parametrize("mode", [ACCESS_OFF, ACCESS_AUDIT])
+@pytest.mark.parametrize("is_local", [False, True])
+def test_a_stream_ends_with_the_token_without_which_its_caller_is_a_stranger(
+    new_guard: Any, mode: Any, is_local: bool
+) -> None:
+    guard = new_guard(DEFAULT, mode)
+    caller = guard.caller(remote(SHOP, is_local=is_local))
+    assert caller.open(EXCHANGE, is_stream=True) is None
+    put = Command(put={"key": b"k"})
+
+    def outcomes() -> list[Any]:
+        replies = (
+            caller.admit(Call(put.SerializeToString(), put, 1.0, lambda _: None)),
+            caller.admit_request(PUT, put.put),
+            caller.admit_needs("put", [], put.put),
+            caller.recheck(PUT, put.put),
+        )
+        return [reply and reply.error.code for reply in replies]
+
+    assert outcomes() == [None] * 4
+    guard.source.policy = Policy(2, mode, {"shop": User(name="shop")}, {})
+    assert outcomes() == [None if is_local else Status.UNAUTHENTICATED] * 4
 
 
 LOCAL = {"peername": ("127.0.0.1", 5000), "ssl_object": object()}

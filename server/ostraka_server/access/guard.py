@@ -164,6 +164,7 @@ class ClientCaller(Caller):
         "_method",
         "_must_push_back",
         "_policy",
+        "_relies_on_token",
         "_source",
         "_was_limited",
         "_watches",
@@ -186,6 +187,8 @@ class ClientCaller(Caller):
         self._was_limited = False
         """Whether a limit has rejected a request at any time during the RPC."""
         self._method = ""
+        self._relies_on_token = False
+        """Whether the caller becomes a stranger during the RPC if its token is revoked or expires."""
         self._is_counted = False
         """Whether the observer counts the commands of this RPC, so that `close` need not count the RPC itself."""
         self._is_etcd_rpc = False
@@ -371,6 +374,10 @@ class ClientCaller(Caller):
         self._guard.audit.unauthenticated(self.peer, operation, why, enforced=True)
         return self._unauthenticated_error(why)
 
+    def _rejection_if_token_ended(self, operation: str) -> Reply | None:
+        """Do as `rejection_if_stranger` during an RPC. A stream can outlast the token that has opened it."""
+        return self.rejection_if_stranger(operation) if self._identify() is None else None
+
     def _authenticate(self) -> Authentication:
         """Check the credentials against the current policy, without adopting the identity and its limits."""
         return self._guard.authenticator.authenticate(self._read_credentials(), self._source.policy, self._is_etcd_rpc)
@@ -386,6 +393,7 @@ class ClientCaller(Caller):
             rejection = self.rejection_if_stranger(method)
             if rejection is not None:
                 return rejection
+            self._relies_on_token = self.needs_token
         if not source.policy.mode and source.rejection is None and source.doubt is None:
             self._is_open_stream = is_stream  # `_identify` charges the stream if the mode changes later.
             return None
@@ -512,6 +520,8 @@ class ClientCaller(Caller):
 
     def admit(self, call: Call) -> Reply | None:
         self._is_counted = True
+        if self._relies_on_token and (rejection := self._rejection_if_token_ended(call.spec.name)):
+            return rejection
         source = self._source
         if source.doubt is not None:
             doubt = self._rejection_if_in_doubt(needs_of(call.spec, call.request))
@@ -538,6 +548,8 @@ class ClientCaller(Caller):
 
     def admit_request(self, spec: CommandSpec[Any], request: Message) -> Reply | None:
         self._is_counted = True
+        if self._relies_on_token and (rejection := self._rejection_if_token_ended(spec.name)):
+            return rejection
         if self._source.doubt is not None:
             doubt = self._rejection_if_in_doubt(needs_of(spec, request))
             if doubt is not None:
@@ -663,6 +675,8 @@ class ClientCaller(Caller):
         source = self._source
         if source.rejection is not None and not self.is_local_admin:
             return source.rejection
+        if self._relies_on_token and (rejection := self._rejection_if_token_ended(operation)):
+            return rejection
         mode = source.policy.mode
         if mode == ACCESS_OFF or (enforced_only and mode != ACCESS_ON):
             return None
