@@ -171,10 +171,13 @@ def test_the_users_follow_the_values_and_other_users_stay(jobs) -> None:
         jobs.policy.apply_access(client, "audit", [reader("shop", ""), reader("reports", "reports/")])
         assert grants(client)["shop"] == {(b"", b"")}
         token = client.access.create_token("shop")
+        client.access.edit_user("shop", remove_certificates=["shop"])  # Its key has leaked.
 
         jobs.policy.apply_access(client, "audit", [reader("shop", "shop/", "é")])
         shop = {(b"shop/", b"shop0"), ("é".encode(), "ê".encode())}
         assert grants(client) == {"admin": {(b"", b"")}, "backup": {(b"", b"")}, "alice": set(), "shop": shop}
         assert cluster.client(timeout=60, token=token.token).access.whoami().user.name == "shop"
         assert [each.permission for each in role(client, "chart-backup").grants] == [BACKUP]
+        certificates = {user.name: list(user.certificates) for user in client.access.policy().users}
+        assert (certificates["shop"], certificates["backup"]) == ([], ["backup"])
         assert "chart-reports" not in {role.name for role in client.access.policy().roles}

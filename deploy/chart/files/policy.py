@@ -27,15 +27,18 @@ def _apply_users(client: Client, users: list[dict[str, Any]]) -> None:
     policy = client.access.policy()
     wanted = {user["name"]: _role(user) for user in users}
     roles = {role.name: role for role in policy.roles if role.name.startswith(ROLE_PREFIX)}
+    existing = [user.name for user in policy.users if ROLE_PREFIX + user.name in user.roles]
 
     changes = []
-    for user in policy.users:
-        if user.name not in wanted and ROLE_PREFIX + user.name in user.roles:
-            changes += [pb.PolicyChange(remove_user=user.name), pb.PolicyChange(remove_role=ROLE_PREFIX + user.name)]
+    for name in existing:
+        if name not in wanted:
+            changes += [pb.PolicyChange(remove_user=name), pb.PolicyChange(remove_role=ROLE_PREFIX + name)]
     for name, role in wanted.items():
         if role.name in roles and roles[role.name].grants:
             changes.append(pb.PolicyChange(revoke=roles[role.name]))
-        edit = pb.PolicyChange.EditUser(name=name, add_roles=[role.name], add_certificates=[name])
+        # Only a new user gets its certificate's name, because an operator removes that name if the key has leaked.
+        certificates = [] if name in existing else [name]
+        edit = pb.PolicyChange.EditUser(name=name, add_roles=[role.name], add_certificates=certificates)
         changes += [pb.PolicyChange(grant=role), pb.PolicyChange(edit_user=edit)]
     client.access.change(*changes)
 
