@@ -5,6 +5,7 @@ from __future__ import annotations
 from ostraka.backup._restore_start import start_after
 from ostraka.backup.model import Cut, Shard
 from ostraka_server.machine.lease.locks import token_base_at
+from ostraka_server.recovery.plan import REVISION_JUMP
 
 NOW_MS = 1_800_000_000_000
 MARGIN = 1 << 36
@@ -17,9 +18,13 @@ def cut(age_s: int, *shards: Shard) -> Cut:
 
 def test_the_revision_jumps_with_the_age_of_the_latest_cut_up_to_a_limit() -> None:
     cuts = [cut(100, Shard(b"", 5)), cut(10, Shard(b"", 7), Shard(b"m", 900))]
-    assert start_after(cuts, NOW_MS).revision == 900 + 2_000_000 + 2
-    assert start_after(cuts, NOW_MS + 10**11).revision == 900 + (1 << 38) + 2
+    assert start_after(cuts, NOW_MS).revision == 900 + 2_000_000 + MARGIN + 2
+    assert start_after(cuts, NOW_MS + 10**11).revision == 900 + (1 << 38) + MARGIN + 2
     assert start_after(cuts, NOW_MS, 1 << 40).revision == 1 << 40
+
+
+def test_the_revision_exceeds_those_of_a_source_that_was_recovered_right_after_the_backup() -> None:
+    assert start_after([cut(0, Shard(b"", 900))], NOW_MS).revision > 900 + REVISION_JUMP
 
 
 def test_the_floor_is_at_least_that_of_a_cluster_that_is_formed_now() -> None:

@@ -15,7 +15,7 @@ REVISIONS_PER_MS: Final = 200
 """More revisions than a shard can create in a millisecond."""
 REVISION_JUMP_MAX: Final = 1 << 38
 """The most revisions that a restore skips because of the backup's age."""
-TOKEN_MARGIN: Final = 1 << 36
+RECOVERY_MARGIN: Final = 1 << 36
 """Covers 16 forced recoveries of the source after the backup, each of which skips 2^32 revisions."""
 CLOCK_TOLERANCE_MS: Final = 60_000
 """A cut that is further in the future than this has a wrong time."""
@@ -42,7 +42,7 @@ def start_after(cuts: Iterable[Cut], now_ms: int, min_revision: int = 0) -> Star
     token_floor = _token_floor(newest_first, now_ms, latest_age_ms, min_revision)
 
     highest_revision = max((cut.highest_revision for cut in newest_first), default=0)
-    jump = min(REVISIONS_PER_MS * latest_age_ms, REVISION_JUMP_MAX)
+    jump = min(REVISIONS_PER_MS * latest_age_ms, REVISION_JUMP_MAX) + RECOVERY_MARGIN
     # A watch can start one revision before the first. Adding 2 puts that revision beyond the source's revisions too.
     return Start(max(highest_revision + jump + 2, min_revision), token_floor)
 
@@ -58,7 +58,7 @@ def _token_floor(newest_first: Iterable[Cut], now_ms: int, latest_age_ms: int, m
     age_ms = latest_age_ms
     for cut in newest_first:
         age_ms = max(age_ms, now_ms - cut.time_ms)  # No cut is younger than a later one, whatever its time says.
-        reached_revision = max(cut.highest_revision + _MICROSECONDS_PER_MS * age_ms, min_revision) + TOKEN_MARGIN
+        reached_revision = max(cut.highest_revision + _MICROSECONDS_PER_MS * age_ms, min_revision) + RECOVERY_MARGIN
         for shard in cut.shards:
             # A floor that was raised in the source is part of its `token_base`. Its generation must be included too,
             # because clients compare whole tokens.

@@ -24,7 +24,7 @@ from ostraka.backup._restore_boundaries import SHARDS_MAX
     type=click.IntRange(0, (1 << 61) - 1),  # See `MIN_REVISION_LIMIT` in `ostraka.backup.restore`.
     default=0,
     metavar="N",
-    help="Start every shard at revision N or higher. Use it if the source was recovered after the backup.",
+    help="Start every shard at revision N or higher. The default already exceeds the revisions of the source.",
 )
 @click.option("--allow-stale", is_flag=True, help="Restore a backup that was made with `backup create --stale`.")
 @click.option("--no-split", is_flag=True, help="Do not split the cluster at the shard boundaries of the source.")
