@@ -50,7 +50,7 @@ async def create_backup(
     path: str | os.PathLike[str],
     *,
     overwrite: bool = False,
-    should_verify: bool = False,
+    should_verify: bool = True,
     should_record: bool = True,
     should_confirm: bool = True,
     observer: Observer | None = None,
@@ -139,7 +139,7 @@ async def create_stale_backup(
     path: str | os.PathLike[str],
     *,
     overwrite: bool = False,
-    should_verify: bool = False,
+    should_verify: bool = True,
     observer: Observer | None = None,
     run_blocking: RunBlocking = in_thread,
 ) -> Result:

@@ -323,6 +323,6 @@ def test_a_backup_that_fails_verification_is_neither_kept_nor_recorded(backup, r
     assert backup("create shop.db --verify").code == Exit.OK
     before, insert = files(), writer._insert
     monkeypatch.setattr(writer, "_insert", lambda connection, statement, rows: insert(connection, statement, rows[1:]))
-    result = backup(f"create {file} --verify")
+    result = backup(f"create {file}")
     assert (result.code, result.out, files(), len(recorded)) == (Exit.USAGE, b"", before, 1)
     assert b"the new backup is damaged" in result.err

@@ -82,6 +82,17 @@ def test_a_failed_dump_leaves_the_file_unchanged(ostraka: Runner, client: FakeCl
     assert file.read_bytes() == records(1)
 
 
+def test_an_empty_dump_replaces_only_an_empty_file(ostraka: Runner, tmp_path: Path) -> None:
+    file = tmp_path / "dump.jsonl"
+    for _ in range(2):
+        assert ostraka("dump", str(file)).code == 0
+
+    file.write_bytes(records(1))
+    outcome = ostraka("dump", str(file))
+    assert outcome.code == 2 and b"no key was found" in outcome.err
+    assert file.read_bytes() == records(1)
+
+
 @pytest.mark.parametrize("contents", [b"SQLite format 3\0", b"\x1f\x8b", b"[tls]\n"])
 def test_a_dump_replaces_no_other_kind_of_file(ostraka: Runner, tmp_path: Path, contents: bytes) -> None:
     file = tmp_path / "shop.db"

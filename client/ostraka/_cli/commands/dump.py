@@ -67,10 +67,11 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
     than the nodes retain history.
 
     With --at, the keys are read from the cluster's history, which covers one hour by default. Loading that dump undoes
-    a mistaken delete. A cross-shard transaction that committed at about that time may be only partly included.
+    a mistaken delete.
 
     Only the owner can read a new FILE. An existing one must be empty or a dump. It is replaced when the new dump is
-    complete, and keeps its permissions. Symbolic links are followed. A pipe or device is written to directly.
+    complete, and keeps its permissions. An empty dump does not replace one that has records. Symbolic links are
+    followed. A pipe or device is written to directly.
 
     Leases and locks are not exported. The record of a key with a TTL or a lease has the field ttl_ms, and the key
     expires that long after it is loaded. The field is 0 if the key has expired or was deleted while the dump ran. With
@@ -86,11 +87,16 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
       ostraka dump --prefix user/ users.jsonl
       ostraka dump --prefix orders/ --at 10m orders.jsonl
     """
-    _check_replaceable(file)
+    has_records = _has_records(file)
     key_prefix = optional_bytes(prefix)
 
     with opened(file, new_mode=0o600) as out:
         dumped = session.run(lambda client: _write_records(client, out, key_prefix, at, keep_ttl=keep_ttl))
+        if not dumped.records and has_records:
+            raise click.ClickException(
+                f"no key was found, so the records in {file} were not replaced: check --prefix, --at and the "
+                "endpoints, or delete the file first"
+            )
 
         # The floor is replaced before the dump. After a crash in between, it is higher than necessary, which is safe.
         is_floor_stored = False
@@ -105,10 +111,10 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
     _report(dumped, is_floor_stored=is_floor_stored)
 
 
-def _check_replaceable(file: Path) -> None:
-    """Raise ClickException if `file` has contents other than a dump, such as a backup."""
+def _has_records(file: Path) -> bool:
+    """Return whether `file` is a dump with records. Raises ClickException for other contents, such as a backup."""
     if is_stream(file) or not file.exists():
-        return
+        return False
     with file.open("rb") as existing:
         start = existing.read(len(RECORD_START))
     if start not in (b"", RECORD_START):
@@ -116,6 +122,7 @@ def _check_replaceable(file: Path) -> None:
             f"{file} exists and is not a dump, so it was not replaced: choose another name, or delete it first. To "
             "see the contents of a backup, use `ostraka backup query`."
         )
+    return bool(start)
 
 
 def _report(dumped: _Dumped, *, is_floor_stored: bool) -> None:

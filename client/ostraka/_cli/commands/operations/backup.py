@@ -96,7 +96,10 @@ def backup() -> None:
     "`ostraka recover`. Without this option, --stale replaces only a stale backup of the same node.",
 )
 @click.option(
-    "--verify", "should_verify", is_flag=True, help="Verify the backup before it replaces FILE and updates the metric."
+    "--verify/--no-verify",
+    "should_verify",
+    default=True,
+    help="Read the backup again before it replaces FILE and updates the metric. [default: verify]",
 )
 @click.option(
     "--upload",
@@ -131,8 +134,8 @@ def create(
     \b
     Exit codes:
       0    The backup is complete.
-      2    FILE cannot be written, or exists and is not a backup, or --verify
-           has found damage, or the command of --upload has failed.
+      2    FILE cannot be written, or exists and is not a backup, or the new
+           backup is damaged, or the command of --upload has failed.
       3    The cluster was unavailable at the start, or for 60 s afterwards.
       4    FILE is a backup that --overwrite must allow to be replaced, or
            the cut was compacted.
