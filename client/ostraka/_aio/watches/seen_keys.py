@@ -2,7 +2,8 @@
 
 Rule 1. A key is unchanged if it has the same revision as before. The order of the revisions does not matter, because
 `ostraka recover` can give a key an earlier one.
-Rule 2. No key of one cluster is reported as deleted in another, which may be empty only because it awaits a restore.
+Rule 2. In another cluster, every key differs. The missing keys are reported as deleted only if that cluster is known to
+be a finished restore, because any other may be empty only because it awaits one.
 """
 
 from __future__ import annotations
@@ -17,18 +18,23 @@ from ostraka.v1.watch_pb2 import Event
 class SeenKeys:
     """The keys that exist according to the events of a subscription. It does no I/O."""
 
-    def __init__(self, *, keeps_values: bool) -> None:
+    def __init__(self, *, keeps_values: bool, follows_only_restores: bool) -> None:
+        self._follows_only_restores = follows_only_restores
         self._keeps_values = keeps_values
         self._keys: dict[bytes, KeyValue | int] = {}
         """The latest version of each key, or only its revision without `keeps_values`."""
         self._cluster = 0
         self._unconfirmed: set[bytes] = set()
         """The keys that have not appeared in the state that is being read."""
+        self._foreign: set[bytes] = set()
+        """The keys that were last seen in another cluster, so that their revisions cannot be compared."""
 
     def begin_state(self, cluster: int) -> None:
         """Prepare for the pages of a cluster's current state."""
         if cluster != self._cluster:
-            self._keys = {}
+            if not self._follows_only_restores:
+                self._keys = {}
+            self._foreign = set(self._keys)
         self._cluster = cluster
         self._unconfirmed = set(self._keys)
 
@@ -38,7 +44,7 @@ class SeenKeys:
         for event in page:
             seen = self._keys.get(event.kv.key, 0)
             revision = seen if isinstance(seen, int) else seen.mod_revision
-            if revision != event.kv.mod_revision:
+            if revision != event.kv.mod_revision or event.kv.key in self._foreign:
                 changes.append(Event(kv=event.kv, prev_kv=_version(seen)))
         return changes
 
@@ -48,6 +54,7 @@ class SeenKeys:
             kv = event.kv
             key = kv.key
             self._unconfirmed.discard(key)
+            self._foreign.discard(key)
             if event.kind == Event.DELETE:
                 self._keys.pop(key, None)
             elif self._keeps_values:
@@ -64,6 +71,7 @@ class SeenKeys:
             deleted = KeyValue(key=key, mod_revision=cursor.revision_of(key))
             deletes.append(Event(kind=Event.DELETE, kv=deleted, prev_kv=_version(self._keys.pop(key))))
         self._unconfirmed = set()
+        self._foreign = set()
         return deletes
 
 

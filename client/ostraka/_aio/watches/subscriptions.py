@@ -54,7 +54,10 @@ class EventSource:
         self._bridges_gaps = not self._follows_state and not handles_gaps
         """Whether the source follows changes, and may have to replace some of them with a comparison of the keys."""
         needs_keys = self._bridges_gaps or (self._follows_state and not spec.request.no_deletes)
-        self._seen = SeenKeys(keeps_values=spec.request.prev_kv) if needs_keys else None
+        self._seen: SeenKeys | None = None
+        if needs_keys:
+            only_restores = not spec.watching.caller.follows_new_cluster
+            self._seen = SeenKeys(keeps_values=spec.request.prev_kv, follows_only_restores=only_restores)
 
         self._request = _listing(spec.request) if self._bridges_gaps else spec.request
         """The request of the next attempt."""

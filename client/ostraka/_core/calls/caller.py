@@ -113,6 +113,8 @@ class ClusterCaller:
         # Each layer wraps the transport before it. Only `call_node` bypasses the check of the cluster's id.
         self._any_cluster = transport
         suspension = Suspension(transport, router, clock)
+        self.follows_new_cluster = follows_new_cluster
+        """Whether the client moves to any cluster that replaces its own, and not only to a finished restore."""
         self._transport = OneCluster(suspension, follows_any=follows_new_cluster)
         openings = TimedOpenings(self._transport, clock)
         self._connections = ConnectionPool(

@@ -54,6 +54,7 @@ class FaultyCluster(NodeTransport):
     def __init__(self, clock) -> None:
         super().__init__(clock, has_timers=False)
         self.id = 77
+        self.restored_from = 0
         self._is_reachable = True
         self._rejection = None
         self._streams = []
@@ -157,6 +158,8 @@ class FaultyCluster(NodeTransport):
         data = await super().unary(address, method, request, timeout)
         response = _RESPONSES[method.rpartition("/")[2]].FromString(data)
         response.header.cluster = self.id
+        if isinstance(response, cluster_pb2.MembersResponse):
+            response.restored_from = self.restored_from
         return response.SerializeToString()
 
 

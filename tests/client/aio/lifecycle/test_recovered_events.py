@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ostraka import errors
-from tests.client.aio.lifecycle.stage import RECOVERY_S, TIMEOUT_S, FaultyCluster
+from tests.client.aio.lifecycle.stage import RECOVERY_S, TIMEOUT_S, AsyncioStage, FaultyCluster
 
 
 def subscribe(stage, *keys: str, **options):
@@ -119,6 +119,20 @@ def test_differences_are_relative_to_the_last_change_and_keep_the_old_position(s
     expected = [("put k/a second", "old", True), ("put k/d new", None, True), ("delete k/b", "seen", False)]
     found = [(*described([event]), event.prev and event.prev.text, position == before) for event, position in calls]
     assert found == (expected[2:] if only else expected)
+
+
+@pytest.mark.parametrize(("initial", "kind"), [(True, "state"), (False, "put")])
+def test_the_keys_that_a_restored_cluster_lacks_are_deleted(initial, kind):
+    def restore(cluster: FaultyCluster) -> None:
+        cluster.restored_from = cluster.id
+        cluster.replace()
+        cluster.put("k/a", "restored")  # It has the same revision as in the old cluster.
+
+    with AsyncioStage(follow_new_cluster=False) as stage:
+        _, events = subscribe(stage, "a", "after the backup", initial=initial)
+        stage.do(restore, stage.cluster)
+        stage.recover()
+        assert described(events) == [f"{kind} k/a restored", "delete k/after the backup"]
 
 
 def test_a_key_to_which_a_recovery_has_given_an_earlier_version_differs(stage):
