@@ -1,8 +1,9 @@
 """A lock's block fences the client's writes, and no call escapes a transaction, with every client and in every form."""
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
+from functools import wraps
 
 import pytest
 
@@ -296,6 +297,52 @@ async def test_fenced_bulk_writes_share_transactions_and_split_those_that_are_to
 
 @pytest.mark.broad
 @each_client
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda tx: tx.put("x", "2"),
+        lambda tx: tx.increment("x"),
+        lambda tx: tx.delete("x"),
+        lambda tx: tx.enqueue("q", ""),
+    ],
+    ids=["put", "increment", "delete", "enqueue"],
+)
+def test_a_write_in_a_block_is_not_committed_after_that_block(kind, write):
+    async def scenario(client):
+        await done(client.put("x", "1"))
+        before = await snapshot(client)
+        with pytest.raises(RuntimeError, match="put the whole transaction inside that block"):
+            async with entered(client.transaction()) as tx, entered(client.lock("door")):
+                write(tx)
+        assert await snapshot(client) == before
+
+        async with entered(client.transaction(fence=False)) as tx, entered(client.lock("door")):
+            write(tx)
+        assert await snapshot(client) != before
+
+        async with entered(client.transaction()) as tx, entered(client.lock("door")):
+            write(tx)
+            assert await done(tx.commit())
+
+        async with entered(client.transaction()) as tx:
+            async with entered(client.lock("door")):
+                await done(tx.get("x"))
+            tx.put("x", "outside the block")
+        assert (await done(client.get("x"))).text == "outside the block"
+
+    run_with(kind, scenario, SPLIT)
+
+
+@each_client
+def test_revoke_rejects_a_positional_key_that_reads_like_a_prefix(kind):
+    async def scenario(client):
+        with pytest.raises(ValueError, match="pass prefix="):
+            await done(client.access.revoke("shop", "write", "orders/"))
+
+    run_with(kind, scenario)
+
+
+@each_client
 def test_a_call_of_the_client_in_its_transaction_needs_outside(kind):
     async def scenario(client):
         await done(client.put("x", "1"))
@@ -387,6 +434,27 @@ def test_the_commit_of_a_transactional_handler_acknowledges_its_job(kind, is_typ
         assert not await done(client.count(prefix=ready, revision=revision))
 
     run_with(kind, scenario)
+
+
+@virtual_time
+async def test_a_decorator_that_hides_the_failure_of_a_transactional_handler_loses_no_job(clock):
+    async with over_shards(clock) as client:
+        jobs = client.queue("jobs")
+        await jobs.put("job")
+
+        @client.transactional
+        async def credit(tx, job):
+            tx.increment("credited")
+            raise ConnectionError
+
+        @wraps(credit)
+        async def quietly(job):
+            with suppress(ConnectionError):
+                await credit(job)
+
+        await jobs.run(quietly, burst=True, stop_on_sigterm=False)
+        assert await client.get("credited") is None
+        assert (await jobs.stats()).delayed == 1
 
 
 @virtual_time

@@ -18,6 +18,7 @@ from ostraka._protocol import tokens
 from ostraka._protocol.codec import Bytes, Duration, as_bytes, seconds_of
 from ostraka._protocol.key_ranges import END_OF_KEYS, next_key, prefix_end
 from ostraka._transport import Method
+from ostraka._util.call_forms import rejects_revoking_prefix
 from ostraka._util.public import public
 from ostraka.errors import ChangeNotEnforced, ChangeRejected, _AccessChangeRejected
 from ostraka.v1 import access_pb2 as pb
@@ -236,6 +237,7 @@ class Access:
         """
         return await self._apply(pb.PolicyChange(grant=role_with(role, permissions, key, end, prefix)), timeout)
 
+    @rejects_revoking_prefix
     @traced("revoke")
     async def revoke(
         self,
@@ -247,7 +249,11 @@ class Access:
         prefix: Bytes | None = None,
         timeout: Duration | None = None,
     ) -> pb.ChangePolicyResponse:
-        """Remove permissions from a role. The arguments are those of `grant`, and a larger grant keeps its rest."""
+        """Remove permissions from a role. The arguments are those of `grant`, and a larger grant keeps its rest.
+
+        Raises:
+            ValueError: A positional `key` ends in "/". Pass it as `prefix=` or as `key=`.
+        """
         return await self._apply(pb.PolicyChange(revoke=role_with(role, permissions, key, end, prefix)), timeout)
 
     @traced("remove_role")

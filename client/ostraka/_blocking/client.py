@@ -351,9 +351,9 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         - Otherwise it ends with the error if it has `on_error`, `after` or a caller in `Subscription.wait`.
         - With none of these, it recovers. If its position is lost, it delivers a put for each key that differs now.
 
-        A delete follows for each key that has disappeared, except in a new cluster. Its `prev` is the last version that
-        the subscription has seen. A subscription that can recover therefore lists its keys at the start, and keeps them
-        in memory, with `prev_kv` also their values.
+        A delete follows for each key that has disappeared, except after a move with `follow_new_cluster`. Its `prev` is
+        the last version that the subscription has seen. A subscription that can recover therefore lists its keys at the
+        start, and keeps them in memory, with `prev_kv` also their values.
 
         Args:
             on_error: Called with the error that ends the subscription, such as `Compacted`. Every fault is logged, but

@@ -57,14 +57,14 @@ def _check_both_bounds(name: str, args: tuple[Any, ...], kwargs: Mapping[str, An
         )
 
 
-def _check_not_prefix(name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
-    if len(args) != 1 or kwargs.get("end") is not None:
+def _check_not_prefix(name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], *, key_index: int = 0) -> None:
+    if len(args) != key_index + 1 or kwargs.get("end") is not None:
         return
-    (key,) = args
+    key = args[key_index]
     slash = "/" if isinstance(key, str) else b"/"
     if isinstance(key, Bytes) and key[-1:] == slash:
         raise ValueError(
-            f"{name}({key!r:.100}) would follow only that one key: pass prefix= for the keys that start with it, or "
+            f"{name}() would apply only to the one key {key!r:.100}: pass prefix= for the keys that start with it, or "
             "key= for the one key"
         )
 
@@ -77,3 +77,6 @@ rejects_lone_bound: Final = _checked_by(_check_both_bounds)
 
 rejects_positional_prefix: Final = _checked_by(_check_not_prefix)
 """Rejects `watch("flags/")`, which reads like a prefix, but would follow one key."""
+
+rejects_revoking_prefix: Final = _checked_by(functools.partial(_check_not_prefix, key_index=2))
+"""Rejects `revoke("shop", "write", "orders/")`, which reads like a prefix, but would leave all those keys writable."""

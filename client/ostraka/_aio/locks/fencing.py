@@ -4,6 +4,7 @@
 2. It fences until the lock is released. After a loss it keeps fencing those tasks, even once it has ended.
 3. The context that has entered a block is never fenced after the block's end. If the block ends in another context,
    as a generator on a thread pool can, the first one cannot be distinguished from its tasks, so it fences nothing.
+4. A transaction is fenced at its commit. A block inside it that has buffered a write must therefore last until then.
 """
 
 from __future__ import annotations
@@ -106,3 +107,30 @@ def fences_of(client: object, fence: FenceOption, transaction: Txn | None = None
         block.hold.held.key: block for block in blocks if block.lock._fenced_client is client and block.is_fencing
     }
     return [block for name, block in by_name.items() if name not in compared] or None
+
+
+class InnerBlocks:
+    """The blocks that were entered after a transaction had begun, and in which it has buffered a write."""
+
+    __slots__ = ("_blocks", "_client", "_outer")
+
+    def __init__(self, client: object) -> None:
+        self._client = client
+        self._outer: tuple[_Block, ...] = fenced_blocks.get()
+        self._blocks: set[_Block] = set()
+
+    def record_write(self) -> None:
+        """Record that the calling thread or task has buffered a write."""
+        blocks: tuple[_Block, ...] = fenced_blocks.get()
+        if blocks is not self._outer:
+            own = (block for block in blocks if block.lock._fenced_client is self._client and block.is_fencing)
+            self._blocks.update(block for block in own if block not in self._outer)
+
+    def check_not_left(self) -> None:
+        """Raise RuntimeError if the commit would apply a write after the lock that was meant to protect it."""
+        for block in self._blocks:
+            if block.has_ended or not block.is_fencing:
+                raise RuntimeError(
+                    "the transaction has written inside the block of a lock that was released before the commit, so "
+                    "nothing was written: put the whole transaction inside that block, or give it fence=False"
+                )

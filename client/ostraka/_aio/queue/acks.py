@@ -129,6 +129,8 @@ class Acks:
     def abandon(self) -> None:
         """Record that the transaction has ended without a confirmed commit."""
         self._history.withhold_all()  # This includes the jobs that only an earlier run has tied.
+        if self.handled is not None:  # A decorator around the handler may hide the failure from the worker.
+            self._history.withhold(self.handled._claim)
 
         while self._taken:
             job, loop = self._taken.popitem()

@@ -29,7 +29,7 @@ from typing import Any, Final, Protocol, Self, SupportsBytes, TypeVar, cast
 
 from ostraka._aio import enclosing
 from ostraka._aio.enclosing import TransactionState
-from ostraka._aio.locks.fencing import fences_of
+from ostraka._aio.locks.fencing import InnerBlocks, fences_of
 from ostraka._aio.queue import ack_requests
 from ostraka._aio.queue.acks import Acks
 from ostraka._aio.queue.job import Job
@@ -127,6 +127,7 @@ class Transaction:
         self._client = client
         self._store = client._own_calls()
         self._fence = reusable_fence(fence)
+        self._inner_blocks = InnerBlocks(client)
         self._timeout = timeout
         # This is false for a run of a transaction function, which is retried. `Attempts` then owns the reservation.
         self._owns_reservation = reservation is None
@@ -319,7 +320,7 @@ class Transaction:
         Raises:
             RuntimeError: The transaction has ended.
         """
-        self._check_open()
+        self._begin_write()
         self._writes.put(Put(as_bytes(key), as_bytes(value), lease=lease, ttl=ttl, keep_ttl=keep_ttl))
 
     def increment(
@@ -338,7 +339,7 @@ class Transaction:
             OutOfBounds: The transaction itself has put or deleted the key, and the result would cross a bound.
             RuntimeError: The transaction has ended.
         """
-        self._check_open()
+        self._begin_write()
         self._writes.increment(Increment(as_bytes(key), by, min=min, max=max, ttl=ttl))
 
     @rejects_second_key
@@ -357,7 +358,7 @@ class Transaction:
         Raises:
             RuntimeError: The transaction has ended.
         """
-        self._check_open()
+        self._begin_write()
         self._writes.delete(*keys_to_delete(key, end, prefix, everything))
 
     def enqueue(
@@ -376,7 +377,7 @@ class Transaction:
         Raises:
             RuntimeError: The transaction has ended.
         """
-        self._check_open()
+        self._begin_write()
         self._jobs.append(Enqueue(queue, value, delay=delay, at=at, key=key))
 
     def ack(self, job: Job | BaseTypedJob[Any, Job]) -> None:
@@ -440,6 +441,7 @@ class Transaction:
             JobLost: The claim on a job that was passed to `ack` has ended. Nothing was written.
             OutOfBounds: An increment would cross its `min` or `max`. Nothing was written.
             OutcomeUnknown: No response arrived. The transaction was applied completely or not at all.
+            RuntimeError: A write was made in the block of a lock that has been released since. Nothing was written.
         """
         if self._state is TransactionState.OPEN:
             # This remains the outcome if the call is cancelled, because the commit may then still be applied.
@@ -469,6 +471,8 @@ class Transaction:
 
     async def _commit(self) -> bool:
         """Send the commit, and repeat it while it meets reservations. Return False if a read was outdated."""
+        if self._fence is None:
+            self._inner_blocks.check_not_left()
         self._acks.add_handled_job()
         operations = [*self._writes.operations(), *self._jobs]
         if self._acks.jobs:
@@ -646,6 +650,10 @@ class Transaction:
     def _check_open(self) -> None:
         if self._state is not TransactionState.OPEN or self._is_sealed:
             raise RuntimeError("the transaction has ended, so this write would be lost: start a new transaction")
+
+    def _begin_write(self) -> None:
+        self._check_open()
+        self._inner_blocks.record_write()
 
     def _ack_at_commit(self, job: Job | BaseTypedJob[Any, Job]) -> None:
         """Make the commit acknowledge the job of a worker, unless the function ends that job itself."""

@@ -9,6 +9,7 @@ from ostraka import aio
 from ostraka._aio.access import CreatedToken, Mode, Names
 from ostraka._blocking.wrapping import Wrapper
 from ostraka._protocol.codec import Bytes, Duration
+from ostraka._util.call_forms import rejects_revoking_prefix
 from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
 
@@ -157,6 +158,7 @@ class AccessMethods(Wrapper[aio.Access]):
             lambda inner: inner.grant(role, permissions, key=key, end=end, prefix=prefix, timeout=timeout)
         )
 
+    @rejects_revoking_prefix
     def revoke(
         self,
         role: str,
@@ -167,7 +169,11 @@ class AccessMethods(Wrapper[aio.Access]):
         prefix: Bytes | None = None,
         timeout: Duration | None = None,
     ) -> pb.ChangePolicyResponse:
-        """Remove permissions from a role. The arguments are those of `grant`, and a larger grant keeps its rest."""
+        """Remove permissions from a role. The arguments are those of `grant`, and a larger grant keeps its rest.
+
+        Raises:
+            ValueError: A positional `key` ends in "/". Pass it as `prefix=` or as `key=`.
+        """
         return self._call(
             lambda inner: inner.revoke(role, permissions, key=key, end=end, prefix=prefix, timeout=timeout)
         )

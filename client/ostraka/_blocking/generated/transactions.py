@@ -141,6 +141,7 @@ class TransactionMethods(Wrapper[aio.Transaction]):
             JobLost: The claim on a job that was passed to `ack` has ended. Nothing was written.
             OutOfBounds: An increment would cross its `min` or `max`. Nothing was written.
             OutcomeUnknown: No response arrived. The transaction was applied completely or not at all.
+            RuntimeError: A write was made in the block of a lock that has been released since. Nothing was written.
         """
         return self._call(lambda inner: inner.commit(), is_short=True)
 
