@@ -313,7 +313,7 @@ class InvalidRequest(Permanent):
 
 
 class Unauthenticated(Permanent):
-    """Access control is on, and the client's token or certificate is missing, unknown, expired or revoked."""
+    """The node requires credentials, and the client's token or certificate is missing, unknown, expired or revoked."""
 
     what = "unauthenticated"
     remedy = (

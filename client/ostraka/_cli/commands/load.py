@@ -141,8 +141,9 @@ def load(
     Formats:
       json    {"key":"k","value":"v"} objects, in sequence or in an array. Use
               key_base64 or value_base64 for data that is not valid UTF-8.
-              The output of `ostraka range --json` is also accepted. A key
-              with the field ttl_ms expires that long after it is loaded.
+              The output of `ostraka range --json` is also accepted, but has
+              no TTLs. A key with the field ttl_ms expires that long after it
+              is loaded.
       csv     A header row must name the columns key (or key_base64) and value
               (or value_base64).
       etcd    The output of `etcdctl get --prefix "" -w json`.

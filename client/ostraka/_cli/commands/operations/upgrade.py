@@ -55,8 +55,9 @@ CONVERSION_COLUMNS = {
 def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
     """Show the progress of an upgrade, or finish it.
 
-    The features of a new release stay disabled until all nodes run it and you run `ostraka upgrade --finish`. Until
-    then, nodes can be downgraded to the old release. See `ostraka docs upgrading` for the procedure and the output.
+    The features of a new release stay disabled until the upgrade is finished, either with --finish or
+    automatically, by default one day after all nodes run that release. Until then, nodes can be downgraded to the old
+    release. See `ostraka docs upgrading` for the procedure and the output.
 
     The command also names the nodes of the previous release that would not start, or would refuse callers, once they
     are upgraded.

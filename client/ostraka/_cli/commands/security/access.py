@@ -145,7 +145,7 @@ def off(session: Session) -> None:
 @access.command()
 @pass_session
 def audit(session: Session) -> None:
-    """Allow every request, but log those that would be denied.
+    """Enforce no permissions, but log the requests that would be denied.
 
     Use this mode to find the applications that still lack a token or a permission.
 

@@ -64,7 +64,7 @@ def create(session: Session, user: str, ttl: float | None, label: str, output: P
     \b
     Examples:
       ostraka token create checkout --ttl 90d --output checkout.token
-      ostraka token create checkout --label "web server 3" > checkout.token
+      ostraka token create checkout --label "web server 3" --output checkout.token
     """
     # The file is opened first, so that an unwritable path does not leave a valid token that nobody knows.
     with nullcontext() if output is None else _private_file(output) as file:
