@@ -111,7 +111,8 @@ def new_group(
         replies=replies,
         host=host or RecordingHost(),
         clock=clock or ManualClock(now),
-        apply_budget=apply_budget,
+        # Only a driver renews a budget. On a real clock, the group would use it up, and stop applying entries.
+        apply_budget=apply_budget or ApplyBudget(lambda: 0.0),
         first_nonce=FIRST_NONCE,
         wall=StoppedWall(),
         unflushed_max=unflushed_max,
