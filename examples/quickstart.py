@@ -26,4 +26,4 @@ with Client(ENDPOINTS) as client:
     except Retryable as error:
         print("not applied; try again later:", error)
     except OutcomeUnknown as error:
-        print("possibly applied; read the key before writing again:", error)
+        print("possibly applied; repeat it only if that is harmless:", error)

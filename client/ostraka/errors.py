@@ -2,7 +2,7 @@
 
 - `Retryable`: the call had no effect. The SDK has retried it until its deadline, and it is safe to try again later.
 - `Permanent`: the call had no effect, and it will fail again unless something changes.
-- `OutcomeUnknown`: a write may or may not have been applied. Read the data before writing again.
+- `OutcomeUnknown`: a write may or may not have been applied. Repeat it only if that is harmless.
 - `AnswerLost`: a write was applied once, but its response is no longer available.
 
 `from_wire` uses `TABLE` to convert a server's gRPC status and `ostraka.v1.ErrorDetail` to an exception.
@@ -156,7 +156,7 @@ class OutcomeUnknown(OstrakaError):
     """A write got no definite response before its deadline, despite retries. It is applied at most once."""
 
     what = "outcome unknown"
-    remedy = "The write may or may not have been applied: read the data before you write again."
+    remedy = "The write may or may not have been applied: repeat it only if it does no harm twice."
 
 
 @_shown_as_base
