@@ -132,13 +132,13 @@ def _failover(result: Result) -> str:
 
 
 def _slow_disks(result: Result) -> str:
-    def worst(figure: str) -> Cell:
-        return lambda rounds: " / ".join(number(max(rounds[side][figure])) for side in (OSTRAKA, ETCD))
+    def worst(figure: str, show: Callable[[float], str] = number) -> Cell:
+        return lambda rounds: " / ".join(show(max(rounds[side][figure])) for side in (OSTRAKA, ETCD))
 
     columns = {
         "Longest put (ms)": worst(LONGEST["put"]),
         "Longest get (ms)": worst(LONGEST["get"]),
-        "Failed requests": worst(FAILED_REQUESTS),
+        "Failed requests": worst(FAILED_REQUESTS, "{:,.0f}".format),
     }
     waits = _by_load("The leader's disk; Ostraka / etcd", result.loads, columns)
     return f"{waits}\n\nThe worst of {result.setup['rounds']} rounds of {result.setup['seconds']:g} s."
