@@ -4,12 +4,25 @@ from __future__ import annotations
 
 import argparse
 import os
+import subprocess
+import sys
 
 import pytest
 
+from bench.clusters import ROOT, python_path
 from bench.comparison import OSTRAKA
 from bench.sites import clusters, deployment_client, deployments, value_clients, values
 from bench.sites.network import Link
+from ostraka_server.levels import HIGHEST
+from tests.upgrade import releases
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("client", [deployment_client, value_clients])
+def test_a_client_starts_with_the_sdk_of_the_last_release(client) -> None:
+    sdk = python_path(releases.wheel(HIGHEST - 1))
+    command = [sys.executable, "-c", f"import {client.__name__}, ostraka; print(ostraka.__file__)"]
+    assert subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONPATH": sdk}, text=True).startswith(sdk)
 
 
 @pytest.mark.e2e
