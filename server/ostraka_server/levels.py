@@ -165,6 +165,9 @@ class Level(IntEnum):
     SNAPSHOTS = 17
     """A logical clock in each shard, by which reads take snapshots of several shards."""
 
+    SKIPPING_COUNTERS = 17
+    """After a restore or a recovery, the counters of recipes skip the numbers that the lost writes may have used."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

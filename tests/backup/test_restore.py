@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -465,6 +466,44 @@ def test_a_restore_writes_only_settings_and_only_once() -> None:
 async def token(client: SimulatedClient, name: str) -> int:
     async with client.lock(name) as lock:
         return lock.token
+
+
+async def recipe_numbers(client: SimulatedClient, name: str) -> list[int]:
+    """Return the id of a new job, and new tokens of a semaphore, a read-write lock and a barrier."""
+    async with client.semaphore(name, 1) as permit, client.rwlock(name).write() as writer:
+        tokens = [permit.token, writer.token]
+    return [await client.queue(name).put("job"), *tokens, await client.barrier(name, 1).wait()]
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("is_recovered", [False, True], ids=["formed", "recovered"])
+def test_job_ids_and_recipe_tokens_exceed_those_of_the_source_and_of_an_earlier_restore(
+    tmp_path: Path, is_recovered: bool
+) -> None:
+    path, latest = tmp_path / "backup.db", {"before the backup": [0] * 4, "after it": [0] * 4}
+
+    async def use(client: SimulatedClient, *names: str) -> None:
+        for name in names:
+            issued = await recipe_numbers(client, name)
+            assert all(old < new < 1 << 53 for old, new in zip(latest[name], issued, strict=True))
+            latest[name] = issued
+
+    async def use_source(cluster: Cluster) -> None:
+        client = cluster.client(timeout=20)
+        await use(client, "before the backup")
+        await create_backup(client, path, run_blocking=directly)
+        if is_recovered:
+            recovery.lose(cluster, *(lost := cluster.nodes[1:]))
+            await recovery.recover(cluster, lost)
+        await use(client, *latest, *latest)
+
+    async def use_restored(cluster: Cluster, hours: int) -> None:
+        await restore_into(cluster, path, wall=SimpleNamespace(unix_ms=lambda: BEGIN_MS + hours * 3_600_000))
+        await use(cluster.client(), *latest, *latest)
+
+    recovery.run(use_source) if is_recovered else run(use_source, size=1)
+    run(partial(use_restored, hours=1), size=1)
+    run(partial(use_restored, hours=2), size=1)
 
 
 @pytest.mark.deep

@@ -42,6 +42,13 @@ async def token(client: SimulatedClient, name: str = "lock") -> int:
         return lock.token
 
 
+async def next_numbers(client: SimulatedClient, name: str) -> tuple[int, int]:
+    """Return the id of a new job, and the token of a new permit."""
+    async with client.semaphore(name, 1) as permit:
+        ticket = permit.token
+    return await client.queue(name).put("job"), ticket
+
+
 @pytest.mark.deep
 def test_the_survivor_keeps_its_accepted_writes_and_the_cluster_grows_again() -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -68,6 +75,30 @@ def test_the_survivor_keeps_its_accepted_writes_and_the_cluster_grows_again() ->
         await cluster.until_caught_up()
         lose(cluster, survivor)
         assert (await cluster.client(timeout=20).put("last", "again", prev=True)).prev.value == b"last"
+
+    run(scenario)
+
+
+@pytest.mark.deep
+def test_the_job_ids_and_recipe_tokens_of_lost_writes_are_not_issued_again() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, leader, (first, survivor) = cluster.client(timeout=20), cluster.must_lead, cluster.followers
+        # After these puts, the client predicts its next id, which another client then uses in a lost write.
+        kept = [await client.queue("old").put("job") for _ in range(5)]
+        await cluster.until_caught_up()
+        survivor.kill()
+        other = cluster.client(timeout=20)
+        lost = {name: await next_numbers(other, name) for name in ("old", "new")}
+        lose(cluster, first, leader)
+        survivor.start()
+        await recover(cluster, [first, leader])
+        assert (kept, lost) == ([1, 2, 3, 4, 5], {"old": (6, 1), "new": (1, 1)})
+
+        for name in lost:
+            job_id, ticket = await next_numbers(client, name)
+            assert 1 << 32 < job_id < 1 << 53 and 1 << 32 < ticket < 1 << 53
+            assert await next_numbers(client, name) == (job_id + 1, ticket + 1)
+        assert await client.increment("an ordinary counter") == 1
 
     run(scenario)
 
@@ -235,6 +266,33 @@ def test_only_groups_without_a_quorum_change_and_a_shard_without_a_copy_needs_co
         assert await contents(client) == {"a": "b", "i": "i", "q": "new"}
 
     run(scenario, size=7)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("source", [GroupRecovery.EMPTY, GroupRecovery.PARENT], ids=GroupRecovery.Source.Name)
+def test_a_shard_without_a_copy_of_its_own_repeats_no_job_id_or_recipe_token(source: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, (n1, n2, n3, n4, n5) = await paused(cluster), cluster.nodes
+        if source == GroupRecovery.EMPTY:
+            await client.split("_")
+            await place(cluster, client, 1, n1, n2, n3)
+            await place(cluster, client, 2, n3, n4, n5)
+        else:
+            await place(cluster, client, 1, n1, n3, n4)
+            await cluster.until_caught_up()
+            n1.kill()
+            await client.split("_")
+        assert await next_numbers(client, "q") == (1, 1)
+        await cluster.sleep(1.0)
+        lose(cluster, n3, n4, n5)
+        if source == GroupRecovery.PARENT:
+            n1.start()
+
+        plan = await recover(cluster, [n3, n4, n5], accept_empty=True)
+        assert plan.groups[-1].source == source
+        assert min(await next_numbers(cluster.client(timeout=20), "q")) > 1 << 32
+
+    run(scenario, size=5)
 
 
 @pytest.mark.deep

@@ -12,6 +12,7 @@ KINDS: Final = b"queue", b"semaphore", b"rwlock", b"barrier"
 _HOLDER: Final = re.compile(
     ROOT + rb"(queue/[^/]+/jobs/.+/claim|(semaphore|rwlock|barrier)/[^/]+/(line|passed)/.+)", re.DOTALL
 )
+_COUNTER: Final = re.compile(ROOT + rb"(queue/[^/]+/counter|(semaphore|rwlock|barrier)/[^/]+/tickets)")
 
 
 def is_holder_key(key: bytes) -> bool:
@@ -20,6 +21,11 @@ def is_holder_key(key: bytes) -> bool:
     Such a key must never exist without a lease, because nothing else removes it if that process is gone.
     """
     return _HOLDER.fullmatch(key) is not None
+
+
+def is_counter_key(key: bytes) -> bool:
+    """Return whether a key is the counter from which a queue takes its job ids, or another recipe its tokens."""
+    return _COUNTER.fullmatch(key) is not None
 
 
 def escaped(name: bytes) -> bytes:

@@ -76,7 +76,8 @@ def _is_step_of_put(spec: CommandSpec[Any], request: Any, prefix: bytes, *, enfo
         return spec is table.PUT and bool(request.key.startswith(places))
 
     def assigns_id(operation: Any) -> bool:
-        return bool(operation.update.key == counter and operation.update.increment > 0)
+        is_predicted = operation.increment.key == counter and operation.increment.by > 0  # It has a bound.
+        return bool(is_predicted or (operation.update.key == counter and operation.update.increment > 0))
 
     only_adds = all(operation.put.key.startswith(places) or assigns_id(operation) for operation in request.then)
     is_in_queue = all(span.start == counter or span.start.startswith(places) for span in spec.spans(request))

@@ -164,12 +164,14 @@ class Machine:
             self.usage,
             self._configuration,
             self.restore,
+            self.lessor.counters,
         )
         self._records = Records(base.records() if records is None else records, parts)
         self._configuration.begin_after(self.key_range.began, self.key_range.first_configuration)
         self.applied_slot = state.applied_slot
         """The slot (index) of the last log entry that this state machine has applied, or 0 if there is none."""
         self._level = state.level
+        self.lessor.counters.level = state.level
         self._revision = state.revision
         self._revision_before_entry = state.revision
         self._digest = state.digest
@@ -308,6 +310,7 @@ class Machine:
         began = self.applied_slot if start else 0  # Only the first shard starts at b"", and no split has created it.
         self.key_range.assign(start, end, began)
         self.lessor.locks.raise_token_floor(token_floor, self._revision)
+        self.lessor.counters.resume_at_any_level(self._revision, self.applied_slot)
         self._history.compact(self._revision, self._revision, keep_changes=True)
 
     def rebase(self, base: Base) -> None:
@@ -423,6 +426,7 @@ class Machine:
     def _raise_level(self, entry: DecodedEntry, digest: StateDigest) -> None:
         previous = self._level
         self._level = entry.level
+        self.lessor.counters.level = entry.level
         digest.raise_level(entry.level)
 
         if previous < Level.LEASES <= entry.level:
@@ -458,8 +462,9 @@ class Machine:
         if split.HasField("repeated"):
             # A recovery repeats a lost split, and names the child's revision and configuration.
             # Unknown clients were admitted only for the entries that the survivors had accepted, all of which precede
-            # this one. The flag is cleared before the split, because the child inherits it.
+            # this one. Their state is ended before the split, because the child inherits it.
             self._sessions.is_incomplete = False
+            self.lessor.counters.resume(self._revision, slot)
             voters = {voter.replica: voter.node for voter in split.repeated.voters}
             revision = split.repeated.revision
             configuration = Configuration(split.repeated.epoch, voters)
@@ -479,6 +484,10 @@ class Machine:
             self._configuration.enter(configuration)
             self._sessions.is_incomplete = False
             digest.seal(configuration)
+
+            # The entries that a recovery has kept precede its seal, so their increments have their original results.
+            if self.forced_slot == slot:
+                self.lessor.counters.resume(self._revision, slot)
 
     def _execute(self, data: bytes, digest: StateDigest) -> Outcome:
         """Parse and execute one command.
@@ -659,7 +668,7 @@ class Machine:
         return UpdateResult(revision, prev if request.prev_kv else None, prev is not None, number, row.lease)
 
     def _increment(self, request: IncrementRequest, digest: StateDigest) -> UpdateResult | Rejected:
-        if (rejected := check_counter(request, self._layers.get(request.key))) is not None:
+        if (rejected := check_counter(request, self._layers.get(request.key), self.lessor.counters)) is not None:
             return rejected
         if request.check_only:
             return UpdateResult(self._revision, prev=None, existed=False, number=0, lease=0)

@@ -228,6 +228,8 @@ class Restore:
             locks.token_base = 0
             locks.raise_token_floor(max(request.token_floor, record.token), revision)
             digest.token_base(locks.token_base)
+            if request.token_floor:  # An import from etcd has no floor, and has lost nothing.
+                self._lessor.counters.resume(revision)
 
             # The run's id stays, so a delayed begin cannot close the shard again, and a delayed import is rejected.
             opened = Record(run=record.run, backup=record.backup)

@@ -14,6 +14,7 @@ from ostraka_server.commands.results import Rejected
 from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.lease.pending_puts import NO_PENDING_PUTS, PendingPuts
+from ostraka_server.machine.recipe_counters import RecipeCounters
 from ostraka_server.values import Row
 
 COUNTER_MIN = -(1 << 63)
@@ -55,7 +56,7 @@ def evaluate(
     change = request.WhichOneof("change")
     number = 0
     if change == "increment":
-        current = _counter_in(prev)
+        current = _counter_in(request.key, prev, lessor.counters)
         if isinstance(current, Rejected):
             return current
         number = current + request.increment
@@ -83,22 +84,22 @@ def evaluate(
     return lease if isinstance(lease, Rejected) else (value, number, lease)
 
 
-def check_update(request: UpdateRequest, prev: Row | None) -> Rejected | None:
+def check_update(request: UpdateRequest, prev: Row | None, counters: RecipeCounters) -> Rejected | None:
     """Return the error that an update gets from the key's current row `prev` alone, if any."""
     if prev is None and request.must_exist:
         return _no_such_key(request.key)
     if request.WhichOneof("change") != "increment":
         return None
-    current = _counter_in(prev)
+    current = _counter_in(request.key, prev, counters)
     if isinstance(current, Rejected):
         return current
     number = current + request.increment
     return None if COUNTER_MIN <= number <= COUNTER_MAX else _overflow(request.key, number)
 
 
-def check_counter(request: IncrementRequest, prev: Row | None) -> Rejected | None:
+def check_counter(request: IncrementRequest, prev: Row | None, counters: RecipeCounters) -> Rejected | None:
     """Return an error if the key's current row `prev` is not a counter, or if the increment would cross a bound."""
-    current = _counter_in(prev)
+    current = _counter_in(request.key, prev, counters)
     if isinstance(current, Rejected):
         return current
 
@@ -115,12 +116,13 @@ def check_counter(request: IncrementRequest, prev: Row | None) -> Rejected | Non
     return Rejected(common_pb2.OUT_OF_BOUNDS, why, key=request.key, number=current)
 
 
-def _counter_in(row: Row | None) -> int | Rejected:
+def _counter_in(key: bytes, row: Row | None, counters: RecipeCounters) -> int | Rejected:
+    """Return the number to which an increment of the key adds."""
     if row is None:
-        return 0
+        return counters.skipped(key, row)
     if _is_decimal(row.value) and COUNTER_MIN <= (number := int(row.value)) <= COUNTER_MAX:
-        return number
-    return _not_a_counter(row.key, "its value is not a 64-bit decimal integer: put one, or delete the key")
+        return number + counters.skipped(key, row)
+    return _not_a_counter(key, "its value is not a 64-bit decimal integer: put one, or delete the key")
 
 
 def _no_such_key(key: bytes) -> Rejected:

@@ -1035,6 +1035,33 @@ class Restore(_message.Message):
 Global___Restore: _TypeAlias = Restore  # noqa: Y015
 
 @_typing.final
+class Resumed(_message.Message):
+    """The record `resumed`, from feature level 17 on. The counters of recipes that were last written up to `revision` may
+    have been set back by a restore or a recovery (machine/recipe_counters.py).
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    slot: _builtins.int
+    """The slot at which the recovery has ended, or 0 after a restore."""
+    def __init__(
+        self,
+        *,
+        revision: _builtins.int = ...,
+        slot: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Resumed: _TypeAlias = Resumed  # noqa: Y015
+
+@_typing.final
 class Lease(_message.Message):
     """A lease. The record's name is `lease/` followed by the 8-byte lease id."""
 

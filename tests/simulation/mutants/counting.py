@@ -36,7 +36,7 @@ def increments_not_staged() -> Patches:
 
 def bounds_ignored_in_transactions() -> Patches:
     """A shard checks the bounds of an increment only if it is a command of its own."""
-    return [patch.object(evaluation, "check_counter", lambda request, prev: None)]
+    return [patch.object(evaluation, "check_counter", lambda request, prev, counters: None)]
 
 
 def bounds_dropped_by_the_buffer() -> Patches:

@@ -17,7 +17,7 @@ from ostraka._core.state.core import Core
 from ostraka._protocol.codec import Duration, Fences, reusable_fence
 from ostraka._protocol.queue_keys import Keys
 from ostraka._util.clock import next_turn
-from ostraka.errors import AnswerLost, OutcomeUnknown
+from ostraka.errors import AnswerLost, OutcomeUnknown, OutOfBounds
 from ostraka.txn import Enqueue, Increment, Operation, Put, Txn, absent, value
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command
@@ -121,6 +121,8 @@ async def _try_prediction(call: puts.PutCall, keys: Keys, job: Enqueue, fence: F
         done = await call.client.txn(txn.compares, then=txn.then, otherwise=otherwise, fence=fence, timeout=call.left())
     except AnswerLost as lost:  # The transaction was applied, but the prediction may have been wrong.
         raise OutcomeUnknown(f"the response to the write that adds a job was lost: {lost.why}") from None
+    except OutOfBounds:
+        return None
     if done:
         return latest + 1
 
@@ -135,7 +137,9 @@ def _adding(keys: Keys, job: Enqueue, latest: int, place: bytes) -> Txn:
     """Return the transaction that adds a job at the key `place`, if the counter still has the value `latest`."""
     is_unchanged = (value(keys.counter) == b"%d" % latest) if latest else absent(keys.counter)
     compares = [is_unchanged]
-    then: list[Operation[Any]] = [Increment(keys.counter), Put(place, job.value), *puts.index_puts(keys, place)]
+    # The bound fails if the increment would skip ids, as it does after a restore or a recovery.
+    increment = Increment(keys.counter, max=latest + 1)
+    then: list[Operation[Any]] = [increment, Put(place, job.value), *puts.index_puts(keys, place)]
     if job.key:
         compares.append(absent(keys.marker(job.key)))
         then.append(Put(keys.marker(job.key), place))

@@ -44,6 +44,7 @@ from ostraka_server.machine.mvcc.deleting import (
 )
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.stepwise import Steps
+from ostraka_server.machine.recipe_counters import RecipeCounters
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.values import Row
 
@@ -97,6 +98,8 @@ class Lessor:
         """Removes the rows of leases, and also those of deletes, which share the steps of an entry with them."""
         self.overdue = Overdue(self.leases, self.claims_of)
         self.locks = Locks(self.leases)
+        self.counters = RecipeCounters()
+        """Keeps the tokens of recipes increasing after a loss of data, as `locks` does for its own."""
         self.actor: Actor | None = None
         """The stamp of the command that is being executed, which names its user (`owners.py`), or None."""
         self.level: int = Level.FIRST

@@ -327,7 +327,7 @@ class _Execution:
         return UpdateResult(workspace.revision, prev if request.prev_kv else None, prev is not None, number, lease_id)
 
     def _increment(self, request: IncrementRequest) -> UpdateResult:
-        if (rejected := check_counter(request, self._workspace.get(request.key))) is not None:
+        if (rejected := check_counter(request, self._workspace.get(request.key), self._lessor.counters)) is not None:
             raise Abort(rejected)
         if request.check_only:
             return UpdateResult(self._workspace.revision, prev=None, existed=False, number=0, lease=0)

@@ -14,6 +14,7 @@ from ostraka_server.commands.increments import as_update
 from ostraka_server.commands.members import key_of
 from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claim
+from ostraka_server.machine.recipe_counters import RecipeCounters
 from ostraka_server.machine.updates import check_counter, check_update
 from ostraka_server.values import Row
 
@@ -23,7 +24,7 @@ def claims_if_failed(claims: Iterable[Claim]) -> tuple[Claim, ...]:
     return tuple(claim._replace(writes=False) for claim in claims if not claim.is_of_lease)
 
 
-def is_bound_to_fail(part: Part, get_row: Callable[[bytes], Row | None], level: int) -> bool:
+def is_bound_to_fail(part: Part, get_row: Callable[[bytes], Row | None], counters: RecipeCounters, level: int) -> bool:
     """Return True if the stored value of a key shows that a part cannot succeed, without executing the part."""
     if level < Level.FAILED_PARTS:
         return False
@@ -34,7 +35,7 @@ def is_bound_to_fail(part: Part, get_row: Callable[[bytes], Row | None], level: 
             return False  # Any later update may find its key deleted.
 
         key = key_of(operation) or operation.leased_put.put.key
-        if key not in changed and _fails(operation, get_row, level):
+        if key not in changed and _fails(operation, get_row, counters, level):
             return True
 
         is_read = operation.HasField("get") or operation.increment.check_only
@@ -43,17 +44,18 @@ def is_bound_to_fail(part: Part, get_row: Callable[[bytes], Row | None], level: 
     return False
 
 
-def _fails(operation: Operation, get_row: Callable[[bytes], Row | None], level: int) -> bool:
+def _fails(operation: Operation, get_row: Callable[[bytes], Row | None], counters: RecipeCounters, level: int) -> bool:
     """Return whether an operation fails at the stored value of its key."""
     checks_updates = level >= Level.FAILING_UPDATES
     if operation.HasField("update"):  # An increment without bounds has this encoding.
-        return checks_updates and check_update(operation.update, get_row(operation.update.key)) is not None
+        return checks_updates and check_update(operation.update, get_row(operation.update.key), counters) is not None
     if not operation.HasField("increment"):
         return False
 
     increment = operation.increment
     row = get_row(increment.key)
-    if check_counter(increment, row) is not None:
+    if check_counter(increment, row, counters) is not None:
         return True
     # A sum that is within its bounds can still overflow.
-    return checks_updates and not increment.check_only and check_update(as_update(increment), row) is not None
+    can_overflow = checks_updates and not increment.check_only
+    return can_overflow and check_update(as_update(increment), row, counters) is not None

@@ -296,7 +296,7 @@ class Participant:
             return False
 
         # Parts that fail at the same counter only read it, so they need not wait for each other.
-        if is_bound_to_fail(request.part, self._layers.get, self.level):
+        if is_bound_to_fail(request.part, self._layers.get, self._lessor.counters, self.level):
             return claims.conflict_with(claims_if_failed(wanted), ignoring=attempt_name)
         return True
 
@@ -468,6 +468,7 @@ class Participant:
                     # A commit has no time if its anchor was still at an earlier feature level.
                     time = max(staged.time, stage.time)
                     self._timeline.note_resolved(time, revision, written_keys_in(stage.claimed))
+                    self._lessor.counters.note_resolved(stage.slot, stage.writes, revision)
 
             digest.stage(b"ended", stage.name)
             self._staging.end(stage)

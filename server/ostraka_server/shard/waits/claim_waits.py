@@ -369,7 +369,7 @@ def _needed_claims(call: Call, wanted: Sequence[Claim], machine: Machine) -> Seq
     if call.spec is not STAGE:
         return wanted
     try:
-        will_fail = is_bound_to_fail(call.parsed.stage.part, machine.get, machine.level)
+        will_fail = is_bound_to_fail(call.parsed.stage.part, machine.get, machine.lessor.counters, machine.level)
     except DamagedStore:  # The damage is reported when the stage is applied.
         return wanted
     return claims_if_failed(wanted) if will_fail else wanted
