@@ -103,6 +103,7 @@ UNITS = {
     "mvcc.revision_times._RUN",
     "mvcc.scan_limit._BYTES_PER_KEY",
     "mvcc.scan_limit._KEYS_PER_ROW",
+    "recipe_counters.SKIP_MIN",
     "sessions.RESULT_BYTES",
     "state_digest.DIGEST_BYTES",
     "mvcc.timeline.SECOND",
