@@ -35,7 +35,8 @@ from ostraka._aio.recipes.registration import Registration
 from ostraka._aio.recipes.rwlock import ReadWriteLock
 from ostraka._aio.recipes.semaphore import Semaphore
 from ostraka._aio.transactional import Decorator, Transactional, TransactionalMethod, decorator_or_wrapper
-from ostraka._aio.transactions.transaction import Attempts, Transaction
+from ostraka._aio.transactions.attempts import Attempts
+from ostraka._aio.transactions.transaction import Transaction
 from ostraka._aio.typed.client import TypedCache, TypedClient, TypedFactory, TypedScan, TypedTransaction, TypedWatch
 from ostraka._aio.typed.queue import TypedJob, TypedQueue
 from ostraka._aio.watches.watch import Subscription, Watch

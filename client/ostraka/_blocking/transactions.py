@@ -9,11 +9,11 @@ from typing import Any, Self, TypeVar
 
 from ostraka._aio.queue.typed_jobs import BaseTypedJob
 from ostraka._aio.transactional import check_not_generator, is_interruption
-from ostraka._aio.transactions import transaction as transactions
+from ostraka._aio.transactions.attempts import Attempts
 from ostraka._blocking.generated.transactions import TransactionMethods
 from ostraka._blocking.loop_thread import Portal
 from ostraka._blocking.queue import Job
-from ostraka._core.calls.bulk import key_windows
+from ostraka._core.calls.bulk import listed_keys
 from ostraka._protocol.codec import Bytes
 from ostraka._protocol.values import KeyValue
 from ostraka._util.public import public
@@ -65,7 +65,7 @@ class Transaction(TransactionMethods):
             ann, zoe = tx.get_many(["accounts/ann", "accounts/zoe"], for_update=True)
         """
         # The iterable runs on this thread, because it may block or call the client.
-        listed = [key for window in key_windows(keys) for key in window]
+        listed = listed_keys(keys)
         return self._call(lambda inner: inner.get_many(listed, for_update=for_update))
 
     def ack(self, job: Job | BaseTypedJob[Any, Job]) -> None:
@@ -110,7 +110,7 @@ class Transaction(TransactionMethods):
             self._inner._discard()
 
 
-def transact(portal: Portal, attempts: transactions.Attempts, function: Callable[[Transaction], Result]) -> Result:
+def transact(portal: Portal, attempts: Attempts, function: Callable[[Transaction], Result]) -> Result:
     """Run `function` in the calling thread until its transaction commits, retrying after conflicts."""
     check_not_generator(function)
     try:
