@@ -56,7 +56,7 @@ from ostraka_server.access.rechecks import Rechecks
 from ostraka_server.access.reservations import restrict
 from ostraka_server.access.rights import Need, Rights
 from ostraka_server.access.source import PolicySource
-from ostraka_server.access.strangers import ANYONE, Admission
+from ostraka_server.access.strangers import ANYONE, Admission, Strangers
 from ostraka_server.access.text import show
 from ostraka_server.activity.observer import Observer
 from ostraka_server.activity.records import Outcome
@@ -73,13 +73,6 @@ PUSH_BACK_S: Final = 0.01
 
 _BEFORE_FORMATION: Final = frozenset(f"/ostraka.v1.Cluster/{name}" for name in ("Init", "Status", "Members"))
 """The RPCs that a node serves before it has any policy. They form a cluster, or show why the node is not in one."""
-
-_INIT: Final = "/ostraka.v1.Cluster/Init"
-
-_WITHOUT_USERS: Final = (
-    "the node has not loaded a cluster's users, so it accepts only the token in its access.admin_token_file: if it "
-    "stays in that state and has had data, check its data directory and its volume"
-)
 
 _RECOVERY: Final = frozenset({"/ostraka.v1.Recovery/Recover", "/ostraka.v1.Recovery/Inspect"})
 """The RPCs for admins that stay open on a node that may have missed the change to mode `on`. They return no data."""
@@ -131,6 +124,7 @@ class Guard:
         self.authenticator = Authenticator(
             source.policy, self.admin_token, self.passwords, clock, wall, etcd_root_is_admin=etcd_root_is_admin
         )
+        self.strangers = Strangers(admission, source, audit)
         self.rechecks = Rechecks(clock, wall)
         source.listeners.append(self._on_change)
         self._on_change()
@@ -349,30 +343,13 @@ class ClientCaller(Caller):
     @property
     def is_stranger(self) -> bool:
         """Whether the caller identifies no user, and the node would not serve it for its connection alone."""
-        credentials = self._read_credentials()
-        if self._source.policy.mode == ACCESS_ON:
-            is_admitted = credentials.has_certificate
-        else:
-            is_admitted = self._guard.admission.admits(credentials)
-        return not is_admitted and self._authenticate().identity is None
+        return self._guard.strangers.includes(self._read_credentials(), self._authenticate)
 
     def rejection_if_stranger(self, operation: str) -> Reply | None:
         """Return the error for a stranger, unless the mode is `on`, whose own checks reject it."""
-        source = self._source
-        if source.policy.mode == ACCESS_ON or not self.is_stranger:
+        if self._source.policy.mode == ACCESS_ON or not self.is_stranger:
             return None
-
-        outdated = source.rejection or source.doubt
-        if outdated is not None and self.token_hash:
-            return outdated  # The token may be newer than this node's policy.
-        if self.token_hash and not source.cluster and operation != _INIT:
-            return Condition.LOADING.reply(_WITHOUT_USERS)  # The client tries another node.
-
-        credentials = self._read_credentials()
-        has_token = credentials.token_hash or credentials.flaw
-        why = self._guard.admission.explain(self._authenticate().problem if has_token else "")
-        self._guard.audit.unauthenticated(self.peer, operation, why, enforced=True)
-        return self._unauthenticated_error(why)
+        return self._guard.strangers.reject(operation, self._read_credentials(), self._authenticate())
 
     def _rejection_if_token_ended(self, operation: str) -> Reply | None:
         """Do as `rejection_if_stranger` during an RPC. A stream can outlast the token that has opened it."""
@@ -520,13 +497,11 @@ class ClientCaller(Caller):
 
     def admit(self, call: Call) -> Reply | None:
         self._is_counted = True
-        if self._relies_on_token and (rejection := self._rejection_if_token_ended(call.spec.name)):
-            return rejection
         source = self._source
-        if source.doubt is not None:
-            doubt = self._rejection_if_in_doubt(needs_of(call.spec, call.request))
-            if doubt is not None:
-                return doubt
+        if self._relies_on_token or source.doubt is not None:
+            rejection = self._rejection_in_any_mode(call.spec, call.request)
+            if rejection is not None:
+                return rejection
 
         identity = None
         if source.policy.mode or source.rejection is not None:
@@ -548,12 +523,10 @@ class ClientCaller(Caller):
 
     def admit_request(self, spec: CommandSpec[Any], request: Message) -> Reply | None:
         self._is_counted = True
-        if self._relies_on_token and (rejection := self._rejection_if_token_ended(spec.name)):
-            return rejection
-        if self._source.doubt is not None:
-            doubt = self._rejection_if_in_doubt(needs_of(spec, request))
-            if doubt is not None:
-                return doubt
+        if self._relies_on_token or self._source.doubt is not None:
+            rejection = self._rejection_in_any_mode(spec, request)
+            if rejection is not None:
+                return rejection
         if self._source.policy.mode or self._source.rejection is not None:
             return self._admit_command(spec, request, 1, None)
         return None
@@ -731,6 +704,12 @@ class ClientCaller(Caller):
         if allowance.try_charge(1, size_bytes, now):
             return None
         return self._enforce_limit(allowance.rejection(now))
+
+    def _rejection_in_any_mode(self, spec: CommandSpec[Any], request: Any) -> Reply | None:
+        """Return the error for a command whose stream has outlasted its token, or that a node in doubt rejects."""
+        if self._relies_on_token and (rejection := self._rejection_if_token_ended(spec.name)):
+            return rejection
+        return None if self._source.doubt is None else self._rejection_if_in_doubt(needs_of(spec, request))
 
     def _rejection_if_in_doubt(self, needs: Iterable[Need | None]) -> Reply | None:
         """Return the error if the node may have missed the change to mode `on`, which would deny these needs."""

@@ -2,11 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from ostraka.v1.access_pb2 import ACCESS_ON
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.authentication import Authentication
 from ostraka_server.access.credentials import Credentials
+from ostraka_server.access.source import PolicySource
+from ostraka_server.calls.conditions import Condition
 from ostraka_server.config import Config
+
+_INIT: Final = "/ostraka.v1.Cluster/Init"
+
+_WITHOUT_USERS: Final = (
+    "the node has not loaded a cluster's users, so it accepts only the token in its access.admin_token_file: if it "
+    "stays in that state and has had data, check its data directory and its volume"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,3 +64,32 @@ class Admission:
 
 
 ANYONE: Final = Admission()
+
+
+class Strangers:
+    """Recognizes and rejects the strangers of one node."""
+
+    def __init__(self, admission: Admission, source: PolicySource, audit: AuditLog) -> None:
+        self._admission = admission
+        self._source = source
+        self._audit = audit
+
+    def includes(self, credentials: Credentials, authenticate: Callable[[], Authentication]) -> bool:
+        """Return whether a caller is a stranger. It is authenticated only if its connection does not suffice."""
+        is_enforced = self._source.policy.mode == ACCESS_ON
+        is_admitted = credentials.has_certificate if is_enforced else self._admission.admits(credentials)
+        return not is_admitted and authenticate().identity is None
+
+    def reject(self, operation: str, credentials: Credentials, authentication: Authentication) -> Reply:
+        """Return the error for a stranger. It is audited, unless the node cannot judge the stranger's token."""
+        source = self._source
+        outdated = source.rejection or source.doubt
+        if outdated is not None and credentials.token_hash:
+            return outdated  # The token may be newer than this node's policy.
+        if credentials.token_hash and not source.cluster and operation != _INIT:
+            return Condition.LOADING.reply(_WITHOUT_USERS)  # The client tries another node.
+
+        has_token = credentials.token_hash or credentials.flaw
+        why = self._admission.explain(authentication.problem if has_token else "")
+        self._audit.unauthenticated(credentials.peer, operation, why, enforced=True)
+        return Condition.UNAUTHENTICATED.reply(why, cluster=source.cluster)
