@@ -27,7 +27,7 @@ VALUE_BYTES = (128, 64 << 10, 1_000_000)
 TIMES = 20
 SUSTAINABLE = 0.7
 """The share of the capacity that is sustainable. Closer to the capacity, open-loop latency is high and unbounded."""
-PROBE_CALLS_PER_S, PROBE_BYTES_PER_S = 50_000, 200_000_000
+PROBE_CALLS_PER_S, PROBE_BYTES_PER_S = 200_000, 200_000_000
 """Rates per second that exceed the capacity of any cluster on one machine."""
 FRAME_BYTES = 32 << 10
 SHORT_HISTORY = "[history]\nrevisions = 100_000"
