@@ -11,7 +11,7 @@ from ostraka_server.config import Limits
 from ostraka_server.flow.budget import COST_MAX
 from ostraka_server.gateway.admission import Admission
 from ostraka_server.gateway.distances import ROUND_TRIP_S_MAX, network_time_s
-from ostraka_server.gateway.pacing import RUNNING_CALLS_MIN, WINDOW_BYTES_MIN, Pacer
+from ostraka_server.gateway.pacing import RUNNING_CALLS_MIN, SMALL_CALLS_MAX, WINDOW_BYTES_MIN, Pacer
 from ostraka_server.gateway.routing import FIRST_LAYOUT, ShardDescriptor
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.calls import put
@@ -81,8 +81,26 @@ async def test_a_small_call_overtakes_the_large_ones_of_many_connections(clock: 
     await node.complete()
 
     (small,) = node.submit("small", put())
-    await node.complete()
     assert small in node.running
+
+
+@virtual_time
+async def test_a_small_call_does_not_overtake_the_calls_of_its_own_connection(clock: VirtualClock) -> None:
+    node = Node(clock)
+    calls = [*node.submit("a", count=WINDOW_CALLS + 1), *node.submit("a", put())]
+    assert node.running == calls[:WINDOW_CALLS]
+
+
+@virtual_time
+async def test_small_calls_exceed_the_window_only_up_to_a_limit_and_starve_no_large_one(clock: VirtualClock) -> None:
+    node = Node(clock)
+    *_, waiting = node.submit("large", count=WINDOW_CALLS + 1)
+    for number in range(2 * SMALL_CALLS_MAX):
+        node.submit(f"small {number}", put())
+    assert len(node.running) == SMALL_CALLS_MAX
+
+    await node.complete(WINDOW_CALLS)
+    assert waiting in node.running
 
 
 @pytest.mark.parametrize("round_trip_s", [0.0, 0.12])
@@ -166,7 +184,8 @@ async def test_a_backlog_of_calls_that_end_immediately_is_spread_over_iterations
     """Such calls never fill the window, for example if a full disk rejects them all."""
     node = Node(clock)
     node.submit("a", count=WINDOW_CALLS)
-    node.submit("b", put(), count=2 * COST_MAX)
+    node.submit("b")  # The small calls of this connection wait behind its large one.
+    node.submit("b", put(), count=2 * COST_MAX - 1)
     node.pacer._start = lambda call: call.respond(Reply())
 
     node.running[0].respond(Reply())

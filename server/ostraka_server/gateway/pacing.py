@@ -3,6 +3,7 @@
 Rule 1. The running calls of a pipeline fit its window. That is a minimum, plus the work that the pipeline completes in
 three round trips and `wait_ms_max`. The queues behind the gateway therefore stay short, and the links stay busy.
 Rule 2. Connections take turns by the cost of their calls (fair queueing). The calls of one connection keep their order.
+While a few large calls fill the window, a small call does not wait for one of them to end, unless its connection does.
 Rule 3. A connection's backlog leaves space for the calls of other connections. Beyond that, its calls are rejected.
 Rule 4. A waiting call has had no effect. It is rejected once it has too little time left to complete.
 Rule 5. Urgent calls (`Priority.URGENT`) never enter the pacer. Large renewals that waited there would delay writes.
@@ -38,6 +39,9 @@ fall together.
 
 RUNNING_CALLS_MIN = 2
 """This many calls of a pipeline run however large they are, so that one is replicated while another is synced."""
+
+SMALL_CALLS_MAX = 64
+"""A small call may exceed its window while the node runs fewer calls than this, in all its pipelines together."""
 
 ROUND_TRIPS = 3
 """One round trip would only sustain the current rate. The second covers lost packets, and the third lets it grow."""
@@ -152,7 +156,8 @@ class Pacer:
             self._forget_idle()
             pipeline = self._pipelines[key] = _Pipeline(shard, DecayingRate(AVERAGE_S, self._clock.now()))
 
-        if pipeline.backlogs or not self._has_space(pipeline):
+        is_full = pipeline.backlogs or not self._has_space(pipeline)
+        if is_full and not self._may_overtake(call, pipeline):
             self._enqueue(pipeline, call)
             return False
         self._count_running(pipeline, call)
@@ -199,6 +204,11 @@ class Pacer:
         unused_by_others = WINDOW_BYTES_MIN - (self._running_cost - pipeline.running_cost)
         minimum = max(unused_by_others, WINDOW_BYTES_MIN / len(self._busy))
         return pipeline.running_cost < minimum + self._update_earned_window(pipeline)
+
+    def _may_overtake(self, call: Call, pipeline: _Pipeline) -> bool:
+        """Return whether a call may start although its pipeline is full (rule 2)."""
+        is_small = _cost_of(call) <= OPERATION_BYTES
+        return is_small and len(self._running) < SMALL_CALLS_MAX and call.client.peer not in pipeline.backlogs
 
     def _update_earned_window(self, pipeline: _Pipeline) -> float:
         """Update the completion rate of a pipeline, and return the part of its window that follows from that rate."""
