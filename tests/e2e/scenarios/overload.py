@@ -13,6 +13,7 @@ so both have a warm-up and a short history.
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -61,13 +62,15 @@ async def survives_overload(directory: Path, seconds: float, sizes: Sequence[int
     """
     figures: dict[str, object] = {}
     for value_bytes in sizes:
+        clusters = directory / str(value_bytes)
         async with (
-            running(directory / str(value_bytes), settings=SHORT_HISTORY) as cluster,
-            running(directory / f"{value_bytes}-control", settings=SHORT_HISTORY) as control,
+            running(clusters / "tested", settings=SHORT_HISTORY) as cluster,
+            running(clusters / "control", settings=SHORT_HISTORY) as control,
             cluster.client() as client,
             control.client() as control_client,
         ):
             found = await _overload(cluster, client, await control.leader(control_client), value_bytes, seconds)
+        shutil.rmtree(clusters)  # Large values leave more than 20 GB on a fast machine.
         figures |= {f"{value_bytes} bytes, {name}": figure for name, figure in found.items()}
     return figures
 
