@@ -303,7 +303,8 @@ def test_the_block_of_a_transaction_can_release_a_job_after_a_conflict(side):
         await done(tx.get("archive"))
         await side.misses_order(tx)
         await done(job.postpone(600))
-        assert not await done(tx.commit())
+        with pytest.raises(Aborted, match="was changed before the commit"):
+            await done(tx.commit())
         assert await side.states() == ["delayed"]
 
 

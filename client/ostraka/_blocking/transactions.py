@@ -126,7 +126,7 @@ def transact(portal: Portal, attempts: Attempts, function: Callable[[Transaction
                 if inspect.iscoroutine(result):
                     result.close()
                     raise TypeError("ostraka.Client cannot run an `async def` function: use ostraka.aio.Client")
-                if transaction.commit():
+                if transaction._call(lambda inner: inner._try_commit(), is_short=True):
                     return result
             portal.run(attempts.pause())
     finally:

@@ -54,7 +54,7 @@ class Attempts:
                     if is_interruption(error) or not await transaction._must_retry(error):
                         raise
                 else:
-                    if await transaction.commit():
+                    if await transaction._try_commit():
                         return result
                 await self.pause()
         finally:

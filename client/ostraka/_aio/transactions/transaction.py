@@ -427,15 +427,25 @@ class Transaction:
         If another transaction has reserved a key that this one writes, the commit waits for its turn.
 
         Returns:
-            True if the transaction committed, or False if something that it read has changed and nothing was written.
+            True. Every other outcome is an exception.
 
         Raises:
-            Aborted: A compare that was passed to `require` is false, or the keys did not become free in time.
+            Aborted: A read is outdated, a compare of `require` is false, or the keys did not become free in time.
+                Nothing was written. After an outdated read, a transaction function runs again.
             JobLost: The claim on a job that was passed to `ack` has ended. Nothing was written.
             OutOfBounds: An increment would cross its `min` or `max`. Nothing was written.
             OutcomeUnknown: No response arrived. The transaction was applied completely or not at all.
             RuntimeError: A write was made in the block of a lock that has been released since. Nothing was written.
         """
+        if await self._try_commit():
+            return True
+        # A transaction function only needs to run again. Otherwise the error names the key, which may take a request.
+        if self._owns_reservation and self._next_run_values is None:
+            await self._find_conflict()
+        raise self._reservation.aborted("a key that the transaction read was changed before the commit")
+
+    async def _try_commit(self) -> bool:
+        """Do as `commit`, but return False if a read was outdated."""
         if self._state is TransactionState.OPEN:
             # This remains the outcome if the call is cancelled, because the commit may then still be applied.
             self._commit_error = OutcomeUnknown("the commit was cancelled or is still in flight")
@@ -696,10 +706,8 @@ class Transaction:
         self._is_active = False
         if kind is not None:
             self._discard()
-        elif not await self.commit():
-            if self._next_run_values is None:  # Otherwise the commit has already found the key.
-                await self._find_conflict()
-            raise self._reservation.aborted("a key that the transaction read was changed before the commit")
+        else:
+            await self.commit()
 
     def _discard(self) -> None:
         """End the transaction without a commit. This makes no call, and any thread may use it."""

@@ -134,10 +134,11 @@ class TransactionMethods(Wrapper[aio.Transaction]):
         If another transaction has reserved a key that this one writes, the commit waits for its turn.
 
         Returns:
-            True if the transaction committed, or False if something that it read has changed and nothing was written.
+            True. Every other outcome is an exception.
 
         Raises:
-            Aborted: A compare that was passed to `require` is false, or the keys did not become free in time.
+            Aborted: A read is outdated, a compare of `require` is false, or the keys did not become free in time.
+                Nothing was written. After an outdated read, a transaction function runs again.
             JobLost: The claim on a job that was passed to `ack` has ended. Nothing was written.
             OutOfBounds: An increment would cross its `min` or `max`. Nothing was written.
             OutcomeUnknown: No response arrived. The transaction was applied completely or not at all.

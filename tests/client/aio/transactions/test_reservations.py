@@ -399,7 +399,8 @@ async def test_get_many_sees_the_writes_of_its_transaction_and_is_validated(cloc
         with pytest.raises(TypeError, match="not a single key"):
             await tx.get_many("a")
         await other.put("c", "")
-        assert not await tx.commit()
+        with pytest.raises(Aborted, match="was changed before the commit"):
+            await tx.commit()
 
 
 @pytest.mark.deep

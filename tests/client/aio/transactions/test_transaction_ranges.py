@@ -7,6 +7,7 @@ import pytest
 
 from ostraka import NotACounter, TooLarge
 from ostraka._aio.transactions import transaction as transactions
+from ostraka.errors import Aborted
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.real_node import over_shards
 
@@ -58,7 +59,8 @@ async def check_random_case(random, client, descending):
 
     changed = random.choice((covered[-1], random.choice(covered)))
     await (client.delete(changed) if changed in stored and random.random() < 0.5 else client.put(changed, "2"))
-    assert not await tx.commit()
+    with pytest.raises(Aborted, match="was changed before the commit"):
+        await tx.commit()
 
 
 @pytest.mark.deep

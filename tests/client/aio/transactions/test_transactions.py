@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext, suppress
 from unittest.mock import patch
 
 import pytest
@@ -239,7 +240,8 @@ async def test_concurrent_gets_of_a_key_agree_and_are_validated_at_commit(clock)
         changed.set()
         assert await late == first
         tx.put("a", first.value + b"+")
-        assert not await tx.commit()
+        with pytest.raises(Aborted, match="was changed before the commit"):
+            await tx.commit()
 
 
 @pytest.mark.parametrize("error", [OutcomeUnknown("no answer"), asyncio.CancelledError()], ids=repr)
@@ -373,3 +375,39 @@ async def test_keys_of_several_shards_are_listed_however_large_their_values(cloc
             await client.put(key, bytes(1_000_000))
         done = await client.txn(then=[Range("a", "zz", keys_only=True)])
         assert [kv.key for kv in done.results[0].kvs] == [b"w", b"x", b"y", b"z"]
+
+
+@virtual_time
+async def test_an_explicit_commit_raises_after_a_conflict_and_names_the_key(clock):
+    async with over_shards(clock) as client:
+        tx = client.transaction()
+        await tx.get_many(["a", "b"])
+        tx.put("c", "lost")
+        await client.put("b", "changed")
+        for _ in range(2):
+            with pytest.raises(Aborted, match='the conflict was on the key "b"'):
+                await tx.commit()
+        assert await client.get("c") is None
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_a_function_whose_own_commit_conflicts_runs_again_and_skips_what_follows_that_commit(is_caught):
+    @virtual_time
+    async def check(clock):
+        async with over_shards(clock) as client:
+            announced = []
+
+            async def copy(tx):
+                found = await tx.get("a")
+                if found is None:
+                    with tx.outside():
+                        await client.put("a", "new")
+                tx.put("b", found.value if found else "old")
+                with suppress(Aborted) if is_caught else nullcontext():
+                    await tx.commit()
+                    announced.append(found and found.value)
+
+            await client.transact(copy)
+            assert announced == [b"new"] and (await client.get("b")).value == b"new"
+
+    check()

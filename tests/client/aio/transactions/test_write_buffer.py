@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from ostraka.errors import NotACounter
+from ostraka.errors import Aborted, NotACounter
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.real_node import over_shards
 
@@ -57,7 +57,8 @@ async def test_an_increment_conflicts_only_if_the_transaction_reads_the_key(cloc
         tx.increment("b")
         assert [kv.value for kv in await tx.range()] == [b"12", b"1", b"2"]
         await client.increment("a", 10)
-        assert not await tx.commit()
+        with pytest.raises(Aborted, match="was changed before the commit"):
+            await tx.commit()
         assert (await client.get("a")).value == b"21"
 
 
