@@ -44,6 +44,11 @@ def is_well_formed(token: str) -> bool:
     return LENGTH_MIN <= len(token) <= LENGTH_MAX and _FORMAT.fullmatch(token) is not None
 
 
+def is_generated(token: str) -> bool:
+    """Return whether a token has the form that `generate` gives it."""
+    return _GENERATED.fullmatch(token) is not None
+
+
 def hash_of(token: str) -> bytes:
     """Return the hash of a well-formed token, which is all that the cluster stores."""
     return sha256(token.encode("ascii")).digest()

@@ -225,6 +225,32 @@ def test_invalid_arguments_are_rejected_before_anything_is_sent(capfdbinary, lin
     assert cause.encode() in capfdbinary.readouterr().err
 
 
+@pytest.mark.parametrize(
+    "contents",
+    [b"0123456789abcdef" * 4, b"SQLite format 3\0\xff", b"TOKEN=ostraka_" + b"a" * 43 + b"\nPORT=1\n"],
+    ids=["emergency-token", "backup", "settings"],
+)
+def test_a_new_token_replaces_no_file_with_other_contents(capfdbinary, tmp_path, contents):
+    file = tmp_path / "important"
+    file.write_bytes(contents)
+    nodes = FakeCluster()
+    session = Session(connect=lambda *_: aio.Client("a1:1", _transport=nodes))
+    assert (run(["token", "create", "u", "--output", str(file)], session), nodes.refreshes) == (2, 0)
+    assert b"so it was not replaced" in capfdbinary.readouterr().err
+    assert file.read_bytes() == contents
+
+
+@pytest.mark.e2e
+def test_a_new_token_replaces_an_empty_file_and_an_earlier_token(command, tmp_path):
+    file = tmp_path / "u.token"
+    file.touch()
+    command("user add u")
+    command("token create u --output u.token")
+    first = file.read_text()
+    command("token create u --output u.token")
+    assert first.startswith("ostraka_") and file.read_text() not in ("", first)
+
+
 @pytest.mark.e2e
 def test_a_revoke_reports_what_remains_and_rejects_a_mistaken_prefix(command):
     command("role grant shop read,write --prefix shop/")

@@ -52,7 +52,7 @@ def token() -> None:
     "--output",
     type=PathType(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Write the token to this file instead. It is replaced atomically, and only its owner can read it.",
+    help="Write the token to this file instead. Only its owner can read it.",
 )
 @pass_session
 def create(session: Session, user: str, ttl: float | None, label: str, output: Path | None) -> None:
@@ -60,6 +60,7 @@ def create(session: Session, user: str, ttl: float | None, label: str, output: P
 
     Standard output contains only the token, and its ID goes to standard error. The cluster stores only a hash, so the
     token cannot be shown again. Prefer --output to a redirection, which creates a file that others may be able to read.
+    An existing FILE must be empty or contain a token from this command. It is replaced atomically.
 
     \b
     Examples:
@@ -87,10 +88,25 @@ def _private_file(path: Path) -> Iterator[BinaryIO]:
     try:
         if is_stream(path):
             raise click.UsageError("--output needs a regular file: omit it to print the token")
+        if not _is_replaceable(path):
+            raise click.UsageError(
+                f"{path} exists and is not a token from this command, so it was not replaced: choose another name, or "
+                "delete it first"
+            )
         with replacing(Path(os.path.realpath(path)), 0o600) as file:
             yield file
     except OSError as error:
         raise click.ClickException(f"cannot write {path}: {error.strerror}") from error
+
+
+def _is_replaceable(path: Path) -> bool:
+    """Return whether a file is missing, empty, or has only a token for which the cluster can issue a successor."""
+    if not path.exists() or not path.stat().st_size:
+        return True
+    try:
+        return tokens.is_generated(tokens.read(path))
+    except ValueError:
+        return False
 
 
 @token.command("list")
