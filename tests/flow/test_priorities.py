@@ -201,7 +201,7 @@ async def test_urgent_calls_are_bounded_and_displace_no_other_kind(clock, greedy
 async def test_coordination_has_a_bounded_window_and_does_not_displace_data(clock):
     with patch("tests.rigs.node.stepped.LIMITS", replace(LIMITS, calls_in_flight_max=100)):
         rig = leading(clock)
-    with patch.multiple(pacing, WINDOW_BYTES_MIN=5 * pacing.OPERATION_BYTES, SMALL_CALLS_MAX=5):
+    with patch.object(pacing, "WINDOW_BYTES_MIN", 5 * pacing.OPERATION_BYTES):
         assert [offer(rig, COMMANDS["acquire"]) for _ in range(10)] == [PASSES] * 5 + [WAITS] * 5
         assert offer(rig, put()) == PASSES
 

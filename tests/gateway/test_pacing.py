@@ -11,7 +11,7 @@ from ostraka_server.config import Limits
 from ostraka_server.flow.budget import COST_MAX
 from ostraka_server.gateway.admission import Admission
 from ostraka_server.gateway.distances import ROUND_TRIP_S_MAX, network_time_s
-from ostraka_server.gateway.pacing import RUNNING_CALLS_MIN, SMALL_CALLS_MAX, WINDOW_BYTES_MIN, Pacer
+from ostraka_server.gateway.pacing import RUNNING_CALLS_MIN, WINDOW_BYTES_MIN, Pacer
 from ostraka_server.gateway.routing import FIRST_LAYOUT, ShardDescriptor
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.shard.calls import put
@@ -95,9 +95,9 @@ async def test_a_small_call_does_not_overtake_the_calls_of_its_own_connection(cl
 async def test_small_calls_exceed_the_window_only_up_to_a_limit_and_starve_no_large_one(clock: VirtualClock) -> None:
     node = Node(clock)
     *_, waiting = node.submit("large", count=WINDOW_CALLS + 1)
-    for number in range(2 * SMALL_CALLS_MAX):
+    for number in range(100):
         node.submit(f"small {number}", put())
-    assert len(node.running) == SMALL_CALLS_MAX
+    assert len(node.running) == 64
 
     await node.complete(WINDOW_CALLS)
     assert waiting in node.running

@@ -40,8 +40,8 @@ fall together.
 RUNNING_CALLS_MIN = 2
 """This many calls of a pipeline run however large they are, so that one is replicated while another is synced."""
 
-SMALL_CALLS_MAX = 64
-"""A small call may exceed its window while the node runs fewer calls than this, in all its pipelines together."""
+OVERTAKING_SHARE = 1 / 16
+"""A small call may exceed its window while the node runs fewer calls than this share of `WINDOW_BYTES_MIN` can hold."""
 
 ROUND_TRIPS = 3
 """One round trip would only sustain the current rate. The second covers lost packets, and the third lets it grow."""
@@ -208,7 +208,8 @@ class Pacer:
     def _may_overtake(self, call: Call, pipeline: _Pipeline) -> bool:
         """Return whether a call may start although its pipeline is full (rule 2)."""
         is_small = _cost_of(call) <= OPERATION_BYTES
-        return is_small and len(self._running) < SMALL_CALLS_MAX and call.client.peer not in pipeline.backlogs
+        running_max = int(OVERTAKING_SHARE * WINDOW_BYTES_MIN) // OPERATION_BYTES
+        return is_small and len(self._running) < running_max and call.client.peer not in pipeline.backlogs
 
     def _update_earned_window(self, pipeline: _Pipeline) -> float:
         """Update the completion rate of a pipeline, and return the part of its window that follows from that rate."""
