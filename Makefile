@@ -1,8 +1,10 @@
 # Run `make` to list the targets.
 
-# The interpreter that creates .venv; it must be Python 3.11 or later. The distribution's Python is preferred because it is built with
-# profile-guided optimization. pyenv's default build is about 20% slower.
-PYTHON ?= $(firstword $(shell /usr/bin/python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo /usr/bin/python3) python3)
+PYTHON_VERSION := $(shell cat .python-version)
+# The interpreter that creates .venv.
+PYTHON ?= $(shell command -v python$(PYTHON_VERSION) || uv python find $(PYTHON_VERSION) 2>/dev/null || echo python3)
+# Arguments with which a Python fails if it is too old.
+IS_NEW_ENOUGH := -c 'import sys; sys.exit(sys.version_info < tuple(map(int, "$(PYTHON_VERSION)".split("."))))' 2>/dev/null
 BIN := .venv/bin
 # Stamp files that record what is installed in .venv: the runtime dependencies, and the development dependencies.
 RUN := .venv/.run
@@ -13,6 +15,7 @@ COMPILED := build/.compiled
 DOCS_ENV := build/docs-env
 PIP := $(BIN)/python -m pip --disable-pip-version-check --no-input install --no-deps
 NO_PACKAGES := { echo 'Installation failed. Check that pip can reach its package index (see `pip config list`), or set PIP_INDEX_URL.' >&2; exit 1; }
+NO_PYTHON := { echo 'Ostraka needs Python $(PYTHON_VERSION) or later. Install it with `uv python install $(PYTHON_VERSION)` or from python.org, or name it with `make PYTHON=PATH`.' >&2; exit 1; }
 CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 # The number of pytest workers.
 WORKERS = $(CORES)
@@ -24,16 +27,16 @@ unexport PYTHONDONTWRITEBYTECODE
 SIM := TIER SEEDS HOURS FIRST SEED KEEP WITHOUT SECONDS MEMBERS LOAD MUTANT
 
 .DELETE_ON_ERROR:
-.PHONY: help venv run static test test-deep test-long test-ci test-release interop guest soak sim mutants mutate bench report docs tools proto format clean
+.PHONY: outdated help venv run static test test-deep test-long test-ci test-release interop guest soak sim mutants mutate bench report docs tools proto format clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r target what; do \
 		printf '  make %-12s %s\n' "$$target" "$$what"; done
 
-# This file is a symbolic link to a specific Python version. If that version is uninstalled, .venv is recreated.
-$(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Ostraka needs Python 3.11 or later: make PYTHON=python3.12 ...")'
-	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || scripts/apt-install python3-venv
+# This file is a symbolic link to a specific Python. If that Python is too old or has been uninstalled, .venv is recreated.
+$(BIN)/python: $(shell $(BIN)/python $(IS_NEW_ENOUGH) || echo outdated)
+	@$(PYTHON) $(IS_NEW_ENOUGH) || $(NO_PYTHON)
+	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || scripts/apt-install python$(PYTHON_VERSION)-venv
 	@echo 'Creating .venv'
 	@$$($(PYTHON) -c 'import os, sys; print(os.path.realpath(sys.executable))') -m venv --clear .venv
 
@@ -144,7 +147,7 @@ docs: $(DOCS_ENV)/.installed ## Build the manual and the API reference as a site
 	NO_MKDOCS_2_WARNING=1 PATH="$(abspath $(DOCS_ENV))/bin:$$PATH" mkdocs build
 	@echo 'Open build/site/index.html'
 
-tools: $(BIN)/python ## Install what the long tier needs: Debian packages, programs and newer Pythons from conda-forge, and wheels
+tools: $(BIN)/python ## Install what the long tier needs: Debian packages, programs from conda-forge, and wheels
 	@scripts/tools
 
 proto: $(DEV) ## Generate the stubs in client/ostraka/v1 and server/ostraka_server/wire

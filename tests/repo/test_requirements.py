@@ -54,7 +54,7 @@ def test_an_application_may_have_any_later_grpcio() -> None:
     """Stubs do not load with a grpcio that is older than their generator, and the test kit needs the server extra."""
     project = tomllib.loads((sources.ROOT / "pyproject.toml").read_text())["project"]
     wanted = map(Requirement, [*project["dependencies"], *project["optional-dependencies"]["server"]])
-    assert {str(each.specifier) for each in wanted if each.name.startswith("grpcio")} == {">=1.76"}
+    assert {str(each.specifier) for each in wanted if each.name.startswith("grpcio")} == {">=1.86.1"}
 
 
 def _version(pin: str) -> str:

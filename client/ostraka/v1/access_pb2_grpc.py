@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import access_pb2 as ostraka_dot_v1_dot_access__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class AccessStub(object):
+class AccessStub:
     """Manages users, roles and tokens.
 
     A caller of any service is identified by the request metadata `authorization: Bearer TOKEN`, or else by a name in its
@@ -60,7 +60,7 @@ class AccessStub(object):
                 _registered_method=True)
 
 
-class AccessServicer(object):
+class AccessServicer:
     """Manages users, roles and tokens.
 
     A caller of any service is identified by the request metadata `authorization: Bearer TOKEN`, or else by a name in its
@@ -126,7 +126,7 @@ def add_AccessServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Access(object):
+class Access:
     """Manages users, roles and tokens.
 
     A caller of any service is identified by the request metadata `authorization: Bearer TOKEN`, or else by a name in its

@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import backup_pb2 as ostraka_dot_v1_dot_backup__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class BackupStub(object):
+class BackupStub:
     """Provides what a client needs, in addition to ordinary reads, to make a backup.
 
     The requests that concern one shard are commands of the Exchange service: HoldRequest, DescribeShardRequest and
@@ -71,7 +71,7 @@ class BackupStub(object):
                 _registered_method=True)
 
 
-class BackupServicer(object):
+class BackupServicer:
     """Provides what a client needs, in addition to ordinary reads, to make a backup.
 
     The requests that concern one shard are commands of the Exchange service: HoldRequest, DescribeShardRequest and
@@ -164,7 +164,7 @@ def add_BackupServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Backup(object):
+class Backup:
     """Provides what a client needs, in addition to ordinary reads, to make a backup.
 
     The requests that concern one shard are commands of the Exchange service: HoldRequest, DescribeShardRequest and

@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import check_pb2 as ostraka_dot_v1_dot_check__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class CheckStub(object):
+class CheckStub:
     """Hashes and compares the rows that replicas store. Any node accepts these RPCs, and
     forwards them if necessary. They return no values, but their ranges begin and end at stored keys.
     """
@@ -53,7 +53,7 @@ class CheckStub(object):
                 _registered_method=True)
 
 
-class CheckServicer(object):
+class CheckServicer:
     """Hashes and compares the rows that replicas store. Any node accepts these RPCs, and
     forwards them if necessary. They return no values, but their ranges begin and end at stored keys.
     """
@@ -107,7 +107,7 @@ def add_CheckServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Check(object):
+class Check:
     """Hashes and compares the rows that replicas store. Any node accepts these RPCs, and
     forwards them if necessary. They return no values, but their ranges begin and end at stored keys.
     """

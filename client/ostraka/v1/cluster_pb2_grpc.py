@@ -7,7 +7,7 @@ from ostraka.v1 import cluster_pb2 as ostraka_dot_v1_dot_cluster__pb2
 from ostraka.v1 import events_pb2 as ostraka_dot_v1_dot_events__pb2
 from ostraka.v1 import top_pb2 as ostraka_dot_v1_dot_top__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -27,7 +27,7 @@ if _version_not_supported:
     )
 
 
-class ClusterStub(object):
+class ClusterStub:
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call.
     """
 
@@ -134,7 +134,7 @@ class ClusterStub(object):
                 _registered_method=True)
 
 
-class ClusterServicer(object):
+class ClusterServicer:
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call.
     """
 
@@ -389,7 +389,7 @@ def add_ClusterServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Cluster(object):
+class Cluster:
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call.
     """
 

@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import exchange_pb2 as ostraka_dot_v1_dot_exchange__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ExchangeStub(object):
+class ExchangeStub:
     """Carries many requests and responses in each gRPC message. A gRPC message costs hundreds of microseconds of CPU time
     regardless of its size, while an operation inside one costs only a few.
     """
@@ -43,7 +43,7 @@ class ExchangeStub(object):
                 _registered_method=True)
 
 
-class ExchangeServicer(object):
+class ExchangeServicer:
     """Carries many requests and responses in each gRPC message. A gRPC message costs hundreds of microseconds of CPU time
     regardless of its size, while an operation inside one costs only a few.
     """
@@ -71,7 +71,7 @@ def add_ExchangeServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Exchange(object):
+class Exchange:
     """Carries many requests and responses in each gRPC message. A gRPC message costs hundreds of microseconds of CPU time
     regardless of its size, while an operation inside one costs only a few.
     """

@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import kv_pb2 as ostraka_dot_v1_dot_kv__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class KVStub(object):
+class KVStub:
     """Reads and writes keys.
 
     Each shard has a revision counter. An empty shard is at revision 1, and every write that changes something increments
@@ -85,7 +85,7 @@ class KVStub(object):
                 _registered_method=True)
 
 
-class KVServicer(object):
+class KVServicer:
     """Reads and writes keys.
 
     Each shard has a revision counter. An empty shard is at revision 1, and every write that changes something increments
@@ -213,7 +213,7 @@ def add_KVServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class KV(object):
+class KV:
     """Reads and writes keys.
 
     Each shard has a revision counter. An empty shard is at revision 1, and every write that changes something increments

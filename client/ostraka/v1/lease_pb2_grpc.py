@@ -6,7 +6,7 @@ import warnings
 from ostraka.v1 import kv_pb2 as ostraka_dot_v1_dot_kv__pb2
 from ostraka.v1 import lease_pb2 as ostraka_dot_v1_dot_lease__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class LeaseStub(object):
+class LeaseStub:
     """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
     then deleted, and its lock is released.
 
@@ -84,7 +84,7 @@ class LeaseStub(object):
                 _registered_method=True)
 
 
-class LeaseServicer(object):
+class LeaseServicer:
     """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
     then deleted, and its lock is released.
 
@@ -195,7 +195,7 @@ def add_LeaseServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Lease(object):
+class Lease:
     """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
     then deleted, and its lock is released.
 

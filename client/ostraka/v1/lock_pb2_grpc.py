@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import lock_pb2 as ostraka_dot_v1_dot_lock__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class LockStub(object):
+class LockStub:
     """Provides distributed locks with fencing tokens. A lock has at most one holder, and waiters get it in FIFO order.
 
     Acquiring a lock grants a lease whose id is the owner id. Renew that lease with the Lease service to keep the lock.
@@ -85,7 +85,7 @@ class LockStub(object):
                 _registered_method=True)
 
 
-class LockServicer(object):
+class LockServicer:
     """Provides distributed locks with fencing tokens. A lock has at most one holder, and waiters get it in FIFO order.
 
     Acquiring a lock grants a lease whose id is the owner id. Renew that lease with the Lease service to keep the lock.
@@ -213,7 +213,7 @@ def add_LockServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Lock(object):
+class Lock:
     """Provides distributed locks with fencing tokens. A lock has at most one holder, and waiters get it in FIFO order.
 
     Acquiring a lock grants a lease whose id is the owner id. Renew that lease with the Lease service to keep the lock.

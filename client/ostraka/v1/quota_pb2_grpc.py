@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import quota_pb2 as ostraka_dot_v1_dot_quota__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class QuotasStub(object):
+class QuotasStub:
     """Limits the total size of the keys and values under a prefix, across all shards.
 
     While a prefix is at or above its quota, writes that add data to it fail with QUOTA_EXCEEDED.
@@ -54,7 +54,7 @@ class QuotasStub(object):
                 _registered_method=True)
 
 
-class QuotasServicer(object):
+class QuotasServicer:
     """Limits the total size of the keys and values under a prefix, across all shards.
 
     While a prefix is at or above its quota, writes that add data to it fail with QUOTA_EXCEEDED.
@@ -107,7 +107,7 @@ def add_QuotasServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Quotas(object):
+class Quotas:
     """Limits the total size of the keys and values under a prefix, across all shards.
 
     While a prefix is at or above its quota, writes that add data to it fail with QUOTA_EXCEEDED.

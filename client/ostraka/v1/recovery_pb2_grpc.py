@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import recovery_pb2 as ostraka_dot_v1_dot_recovery__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class RecoveryStub(object):
+class RecoveryStub:
     """Recovers a cluster that has permanently lost a quorum. See docs/operate/recovery.md.
     """
 
@@ -52,7 +52,7 @@ class RecoveryStub(object):
                 _registered_method=True)
 
 
-class RecoveryServicer(object):
+class RecoveryServicer:
     """Recovers a cluster that has permanently lost a quorum. See docs/operate/recovery.md.
     """
 
@@ -106,7 +106,7 @@ def add_RecoveryServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Recovery(object):
+class Recovery:
     """Recovers a cluster that has permanently lost a quorum. See docs/operate/recovery.md.
     """
 

@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import reservation_pb2 as ostraka_dot_v1_dot_reservation__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ReservationsStub(object):
+class ReservationsStub:
     """Lets transactions that update the same keys take turns, instead of conflicting.
 
     Call Reserve to wait for the keys and to read them. Then commit with KV.Txn: compare the `mod_revision` of each key
@@ -58,7 +58,7 @@ class ReservationsStub(object):
                 _registered_method=True)
 
 
-class ReservationsServicer(object):
+class ReservationsServicer:
     """Lets transactions that update the same keys take turns, instead of conflicting.
 
     Call Reserve to wait for the keys and to read them. Then commit with KV.Txn: compare the `mod_revision` of each key
@@ -115,7 +115,7 @@ def add_ReservationsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Reservations(object):
+class Reservations:
     """Lets transactions that update the same keys take turns, instead of conflicting.
 
     Call Reserve to wait for the keys and to read them. Then commit with KV.Txn: compare the `mod_revision` of each key

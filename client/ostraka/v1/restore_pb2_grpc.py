@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import restore_pb2 as ostraka_dot_v1_dot_restore__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class RestoreStub(object):
+class RestoreStub:
     """The step of `ostraka restore` that precedes the import.
     """
 
@@ -42,7 +42,7 @@ class RestoreStub(object):
                 _registered_method=True)
 
 
-class RestoreServicer(object):
+class RestoreServicer:
     """The step of `ostraka restore` that precedes the import.
     """
 
@@ -72,7 +72,7 @@ def add_RestoreServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Restore(object):
+class Restore:
     """The step of `ostraka restore` that precedes the import.
     """
 

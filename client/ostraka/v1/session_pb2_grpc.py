@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import session_pb2 as ostraka_dot_v1_dot_session__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class SessionStub(object):
+class SessionStub:
     """Makes writes safe to retry. A client registers with a shard and gives each write a sequence number. The shard applies
     each write at most once and returns the same response to every retry. See Command in exchange.proto.
     """
@@ -48,7 +48,7 @@ class SessionStub(object):
                 _registered_method=True)
 
 
-class SessionServicer(object):
+class SessionServicer:
     """Makes writes safe to retry. A client registers with a shard and gives each write a sequence number. The shard applies
     each write at most once and returns the same response to every retry. See Command in exchange.proto.
     """
@@ -88,7 +88,7 @@ def add_SessionServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Session(object):
+class Session:
     """Makes writes safe to retry. A client registers with a shard and gives each write a sequence number. The shard applies
     each write at most once and returns the same response to every retry. See Command in exchange.proto.
     """

@@ -5,7 +5,7 @@ import warnings
 
 from ostraka.v1 import watch_pb2 as ostraka_dot_v1_dot_watch__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class WatchStub(object):
+class WatchStub:
     """Streams the changes to keys.
 
     Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
@@ -45,7 +45,7 @@ class WatchStub(object):
                 _registered_method=True)
 
 
-class WatchServicer(object):
+class WatchServicer:
     """Streams the changes to keys.
 
     Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
@@ -77,7 +77,7 @@ def add_WatchServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Watch(object):
+class Watch:
     """Streams the changes to keys.
 
     Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
