@@ -11,7 +11,7 @@ def _find_untrack() -> Callable[[object], None]:
         import ctypes
 
         return ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
-    except (ImportError, AttributeError):  # Without ctypes, the pauses are only longer.
+    except ImportError, AttributeError:  # Without ctypes, the pauses are only longer.
         return lambda instance: None
 
 

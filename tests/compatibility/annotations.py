@@ -15,7 +15,7 @@ def resolved(annotation: object, scope: Mapping[str, object]) -> object:
     annotated = types.SimpleNamespace(__annotations__={"it": annotation})
     try:
         return typing.get_type_hints(annotated, dict(scope))["it"]
-    except (NameError, AttributeError, TypeError):
+    except NameError, AttributeError, TypeError:
         return annotation
 
 

@@ -32,7 +32,7 @@ async def make(channel, call):
                 await rpc.done_writing()
                 while (response := await rpc.read()) is not grpc.aio.EOF:
                     responses.append(response)
-    except (grpc.RpcError, asyncio.InvalidStateError):
+    except grpc.RpcError, asyncio.InvalidStateError:
         pass
     trailers = {key: each.hex() if key.endswith("-bin") else each for key, each in await rpc.trailing_metadata()}
     return {

@@ -256,7 +256,7 @@ class Http2Client:
         try:
             head = await self.reader.readexactly(FRAME_HEADER_BYTES)
             payload = await self.reader.readexactly(int.from_bytes(head[:3]))
-        except (asyncio.IncompleteReadError, OSError):
+        except asyncio.IncompleteReadError, OSError:
             self.is_closed = True
             return None
         assert len(payload) <= self._own_limit(MAX_FRAME_SIZE, FRAME_BYTES), "the frame is too large"

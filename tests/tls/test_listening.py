@@ -49,7 +49,7 @@ async def echoed(address: tuple[str, int], context: ssl.SSLContext | None) -> by
         writer.write(b"hello")  # This may arrive together with the end of the handshake.
         response = await reader.read(5)
         writer.close()
-    except (OSError, ssl.SSLError):
+    except OSError, ssl.SSLError:
         return b""
     return response
 

@@ -69,7 +69,7 @@ class Position:
             payload, checksum = data[:-CHECK_BYTES], data[-CHECK_BYTES:]
             wire = Wire.FromString(payload)
             is_valid = text.startswith("@") and len(wire.parts) > 0 and checksum == _checksum(payload)
-        except (ValueError, DecodeError):
+        except ValueError, DecodeError:
             is_valid = False
 
         if not is_valid:

@@ -19,7 +19,7 @@ async def request_snapshot(
     """
     try:
         reply = await send(snapshot_command(ranges, at_unix_ms))
-    except (InvalidRequest, NotUpgraded):
+    except InvalidRequest, NotUpgraded:
         return None
     if not reply.snapshot.HasField("position"):
         return None

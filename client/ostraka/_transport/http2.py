@@ -137,7 +137,7 @@ class TlsSession:
                 self.has_peer_closed = not chunk
                 if not chunk and self._incoming.pending:  # OpenSSL would never consume these bytes.
                     raise ssl.SSLError(0, "the peer has sent data after the end of the TLS session")
-        except (ssl.SSLWantReadError, ssl.SSLZeroReturnError):
+        except ssl.SSLWantReadError, ssl.SSLZeroReturnError:
             pass
         return b"".join(chunks)
 
@@ -537,7 +537,7 @@ def _detail_of(fields: Mapping[bytes, bytes]) -> ErrorDetail | None:
     try:
         padded = fields[DETAIL_KEY.encode()] + b"=="  # gRPC may omit the padding, and any excess is ignored.
         return ErrorDetail.FromString(base64.b64decode(padded))
-    except (KeyError, DecodeError, ValueError):  # The status did not come from a node.
+    except KeyError, DecodeError, ValueError:  # The status did not come from a node.
         return None
 
 

@@ -92,7 +92,7 @@ class _TtlReader:
         if not self._has_failed:
             try:
                 return await read_all()
-            except (OstrakaError, NewBackupNeeded):
+            except OstrakaError, NewBackupNeeded:
                 self._has_failed = True
         return [TtlResponse(exists=True)] * len(keys)
 

@@ -204,7 +204,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             is_current = active["token"] == self._lock.info().holder.token
             active_tasks = {*active["tasks"]} - {_CLEANUP}
             broker = active["broker"]
-        except (ValueError, TypeError, KeyError):  # The record is missing or invalid.
+        except ValueError, TypeError, KeyError:  # The record is missing or invalid.
             return
 
         if not is_current:
@@ -316,7 +316,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             count = int(fields["count"])
             ahead_by = last_run_at - now
             last_run_at = last_run_at.astimezone(now.tzinfo)  # Before Celery 5.6, crontab does not convert it.
-        except (ValueError, TypeError, KeyError, OverflowError):
+        except ValueError, TypeError, KeyError, OverflowError:
             _logger.warning("beat: The key %r is invalid, so its entry starts again as a new one.", stored.key)
             return None
         if ahead_by > _SKEW_MAX:
@@ -394,7 +394,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._unresolved = run
         try:
             is_recorded = self._record(run)
-        except (Retryable, Permanent):  # This attempt had no effect, but an earlier one may have had.
+        except Retryable, Permanent:  # This attempt had no effect, but an earlier one may have had.
             self._unresolved = earlier
             raise
         self._unresolved = None

@@ -74,7 +74,7 @@ def is_current(pem: bytes, ca_pem: bytes, hosts: list[str], now: datetime) -> bo
     certificate = x509.load_pem_x509_certificate(pem)
     try:
         certificate.verify_directly_issued_by(x509.load_pem_x509_certificate(ca_pem))
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
 
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

@@ -339,7 +339,7 @@ def _restore(rows: Mapping[bytes, bytes], draft: Draft) -> None:
         head = PolicyHead.FromString(rows[HEAD_KEY])
         numbers = [number for number, version in enumerate(head.page_versions) if version]
         pages = [PolicyPage.FromString(rows[page_key(number)]) for number in numbers]
-    except (KeyError, DecodeError):
+    except KeyError, DecodeError:
         raise ChangeError(_MALFORMED_BACKUP) from None
     has_other_rows = len(rows) != len(pages) + 1  # The head is the only row that is not a page.
     if not head.version or has_other_rows:

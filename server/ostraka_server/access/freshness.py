@@ -54,7 +54,7 @@ class Stamp(NamedTuple):
         try:
             content = json.loads(text)
             stamp = cls(int(content["version"]), AccessMode.ValueType(int(content["mode"])))
-        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+        except ValueError, KeyError, TypeError, OverflowError, RecursionError:
             return None
         is_valid = 0 <= stamp.version < 1 << 63 and stamp.mode in AccessMode.values()
         return stamp if is_valid and stamp.encode() == text else None  # Encoding it again verifies the checksum.

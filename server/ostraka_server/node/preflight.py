@@ -66,7 +66,7 @@ def check(config: Config) -> Result:
 def _may_have_data(config: Config) -> bool:
     try:
         return data_directory.inspect(config.data_dir, cluster=config.cluster, node=config.node) is not None
-    except (DirectoryInaccessible, DirectoryRefused):  # `_check_directory` reports these.
+    except DirectoryInaccessible, DirectoryRefused:  # `_check_directory` reports these.
         return True
 
 

@@ -134,7 +134,7 @@ class ClientCertificates:
                 return []
             client, *cas = path
             return [validity(client, WARNING_S), *(validity(ca, CA_WARNING_S) for ca in cas)]
-        except (ValueError, x509.InvalidVersion):  # OpenSSL accepts some certificates that `cryptography` rejects.
+        except ValueError, x509.InvalidVersion:  # OpenSSL accepts some certificates that `cryptography` rejects.
             return []
 
 

@@ -48,7 +48,7 @@ def faults_of(cert: Path, key: Path, ca: Path, expected: Expected, check_node: C
 def _has_name(certificate: x509.Certificate, name: str) -> bool:
     try:
         return name in names_of(certificate)
-    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
         return True  # OpenSSL accepts some extensions that `cryptography` rejects, so no fault is known.
 
 

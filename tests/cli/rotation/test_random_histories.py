@@ -238,7 +238,7 @@ class History:
                 rotation.prune(rotation.store(file, self.now))
         except Failure as failure:
             return failure.code
-        except (Killed, OSError):
+        except Killed, OSError:
             return None
         return Exit.OK
 

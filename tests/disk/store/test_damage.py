@@ -121,7 +121,7 @@ def test_metadata_of_a_store_is_verified(store: Store) -> None:
         flipped[at] ^= 1 << random.randrange(8)
         try:
             found = opened(bytes(flipped))
-        except (DamagedStore, UnknownStore):
+        except DamagedStore, UnknownStore:
             continue
         assert contents(found) in (written, EMPTY), at
 

@@ -61,7 +61,7 @@ class Bank:
     async def _check_total(self) -> None:
         try:
             found = (await self._client.txn(then=[Range("a", "zz")], timeout=5.0)).results[0].kvs
-        except (Aborted, OstrakaError):
+        except Aborted, OstrakaError:
             return
         self.counts["looks"] += 1
         assert sum(int(kv.value) for kv in found if b"account" in kv.key) == 0, f"the total has changed: {found}"

@@ -128,7 +128,7 @@ class _Writers:
                         await self._delete(directory_of(key), prefix=directory_of(key))
                     case "outside":
                         await self._client.put(chance.choice((b"watched", b"watched0")), b"")
-            except (Retryable, OutcomeUnknown):
+            except Retryable, OutcomeUnknown:
                 pass  # An unknown outcome has been recorded. Any other failed write must not appear.
             await asyncio.sleep(chance.uniform(0, 2 * WRITER_PAUSE_S))
 

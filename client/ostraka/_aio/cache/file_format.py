@@ -112,7 +112,7 @@ def decode(data: bytes, keys: KeyRange) -> Contents:
     header, _, body = checked.partition(b"\n")
     try:
         contents = _contents(json.loads(header), body)
-    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+    except ValueError, TypeError, KeyError, OverflowError, RecursionError:
         raise Damaged("is damaged: its header is invalid") from None
 
     if key_range_of(contents.position) != keys:

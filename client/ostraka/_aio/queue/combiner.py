@@ -110,7 +110,7 @@ class Combiner:
         except TooLarge:  # The jobs are large, or the nodes allow fewer operations.
             self._members_max = len(txns) // 2
             return [None] * len(txns)
-        except (Permanent, Aborted):
+        except Permanent, Aborted:
             # The rejection may concern one member, such as a claim above a quota. Or two members may write the same
             # key, as a late acknowledgement and the next claim of its job do.
             return [None] * len(txns)

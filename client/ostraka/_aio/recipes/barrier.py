@@ -100,7 +100,7 @@ class Barrier:
         try:
             async with self._waits.cancellable("barrier", self.name):
                 token = await arrival.run()
-        except (Retryable, OutcomeUnknown, WaitCancelled):
+        except Retryable, OutcomeUnknown, WaitCancelled:
             # The barrier may have opened for this party just before its wait ended.
             token = await arrival.settle()
             if token is None:
@@ -199,7 +199,7 @@ class _Arrival(Contention[int]):
 
             try:
                 await self._open(place)
-            except (Retryable, OutcomeUnknown, AnswerLost):
+            except Retryable, OutcomeUnknown, AnswerLost:
                 # Repeating `_open` is safe. If it was applied, the keys are gone, so its condition fails the next time.
                 if not self._can_wait(place):
                     return

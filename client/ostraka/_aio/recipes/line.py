@@ -177,7 +177,7 @@ class Contention(Acquisition[Won]):
                 fence=(held.key, lock_token),
                 timeout=self._request_s(),
             )
-        except (Fenced, NoSuchLease, AnswerLost):
+        except Fenced, NoSuchLease, AnswerLost:
             return None
 
         have_other_terms = result.succeeded
@@ -201,7 +201,7 @@ class Contention(Acquisition[Won]):
                 while not is_ready(place.keys):
                     try:
                         await self._follow(place.keys, is_ready)
-                    except (Retryable, Compacted):  # The contender keeps its place, and reads the line again.
+                    except Retryable, Compacted:  # The contender keeps its place, and reads the line again.
                         await self._leasing.caller.pause(self._clock.now() + RETRY_PAUSE_S)
         return is_ready(place.keys)
 

@@ -170,7 +170,7 @@ class _Admission(Contention[Grant]):
                 except LineIsSplit:  # The next attempt reads all its predecessors when it joins.
                     self._keys_max = None
                     break
-                except (Retryable, Compacted, OutcomeUnknown, AnswerLost):  # The contender keeps its place.
+                except Retryable, Compacted, OutcomeUnknown, AnswerLost:  # The contender keeps its place.
                     await self._leasing.caller.pause(self._clock.now() + RETRY_PAUSE_S)
         return bool(self._joined_at)
 

@@ -121,7 +121,7 @@ class Schema(Generic[Value]):
             return found.value
         try:
             return self.codec.encode(expected)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             if expected is None:  # Otherwise the type includes None, which is then a value like any other.
                 raise none_as_condition("if_value") from None
             raise

@@ -42,7 +42,7 @@ def read_origin(file: Path) -> str | None:
         with BackupReader(file) as backup:
             cluster = backup.meta.get("cluster_id")
             recoveries = backup.meta.get("recoveries", "0")
-    except (NotABackup, BackupDamaged):
+    except NotABackup, BackupDamaged:
         return None
     return cluster if recoveries == "0" else f"{cluster}r{recoveries}"
 

@@ -38,7 +38,7 @@ def _is_available() -> bool:
         return False
     try:
         return importlib.util.find_spec(_API) is not None
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return False
 
 

@@ -130,7 +130,7 @@ class Writer:
                 if was_evicted:  # The key has probably moved to another shard.
                     await self._caller.refresh(deadline)
                 was_evicted = True
-            except (asyncio.CancelledError, GeneratorExit, OutcomeUnknown):
+            except asyncio.CancelledError, GeneratorExit, OutcomeUnknown:
                 self._abandoned.add(keys, session, sequence)
                 raise
             else:

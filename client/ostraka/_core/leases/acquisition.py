@@ -151,7 +151,7 @@ class Acquisition(ABC, Generic[Won]):
         request.by.CopyFrom(self._leasing.who(self._label))
         try:
             return (await self._leasing.write(command, self._name, self._request_s())).acquire
-        except (Retryable, Permanent):  # The request was definitely not applied.
+        except Retryable, Permanent:  # The request was definitely not applied.
             self._owner = 0
             raise
 

@@ -84,7 +84,7 @@ def _ephemeral_ports() -> range:
     """Return the ports that the kernel assigns to outgoing connections."""
     try:
         first, last = map(int, _EPHEMERAL_FILE.read_text(encoding="ascii").split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return _EPHEMERAL_ELSEWHERE
     return range(first, last + 1)
 

@@ -109,7 +109,7 @@ class Waiters:
             entry = await shielded(joining)  # After a cancellation, `_leave` needs this result.
             acquired = entry.header if entry.is_first else await self._wait(name, entry.kv, rpc)
             return Ownership(entry.kv, entry.header, acquired)
-        except (EtcdError, asyncio.CancelledError):
+        except EtcdError, asyncio.CancelledError:
             self._background.start(self._leave(joining))
             raise
 

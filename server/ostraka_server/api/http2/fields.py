@@ -104,7 +104,7 @@ class Decoder:
                     position += 1
                 else:
                     position = self._read_other(block, position, headers)
-        except (IndexError, HPACKError):
+        except IndexError, HPACKError:
             raise _invalid_block() from None
         return headers
 

@@ -133,7 +133,7 @@ def load(directory: Path) -> dict[str, int]:
         content = json.loads((directory / FILE).read_text(encoding="utf-8"))
         # Validate the content as a Hello, which will carry it: UTF-8 names and unsigned 64-bit numbers.
         wire = Hello(seen=[Seen(node=node, sequence=sequence) for node, sequence in content.items()])
-    except (OSError, ValueError, AttributeError, TypeError, RecursionError):
+    except OSError, ValueError, AttributeError, TypeError, RecursionError:
         return {}
     return {sighting.node: sighting.sequence for sighting in wire.seen if sighting.sequence}
 

@@ -35,7 +35,7 @@ class Witness:
         """
         try:
             unpack_identity(file.read(0, IDENTITY_BYTES))
-        except (Unreadable, LogRefused):
+        except Unreadable, LogRefused:
             return False
         if file.read(self._at, len(self._bytes)) != self._bytes:
             return False

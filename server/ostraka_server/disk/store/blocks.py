@@ -210,7 +210,7 @@ def check(cells: Sequence[Any], store_name: str) -> None:
     try:
         if cells[CRC] == _crc(*cells[:CRC]):
             return
-    except (TypeError, struct.error):  # Corruption can also change the type of a column value.
+    except TypeError, struct.error:  # Corruption can also change the type of a column value.
         pass
     _run, key, _end_revision = cells[POSITION]
     raise DamagedStore(store_name, f"checksum mismatch in the block of old versions that ends at key {key!r:.80}")

@@ -65,7 +65,7 @@ def checked_row(row: Sequence[Any], store_name: str, *, with_value: bool = True)
         intact = crc == crc32(pack_numbers(*numbers, value_crc), crc32(key))
         if intact and (not with_value or crc32(value) == value_crc):
             return row_of((key, value, *numbers, 0))
-    except (TypeError, struct.error):  # Corruption can also change the type of a column value.
+    except TypeError, struct.error:  # Corruption can also change the type of a column value.
         pass
     raise DamagedStore(store_name, f"checksum mismatch in the row of key {key!r:.80}")
 
@@ -92,7 +92,7 @@ def check_columns(columns: Sequence[tuple[Any, ...]], store_name: str, *, with_v
         intact = tuple(_crcs(keys, numbers, value_crcs)) == crcs
         if intact and (not with_value or tuple(map(crc32, values)) == value_crcs):
             return Total(len(crcs), sum(crcs))
-    except (TypeError, struct.error):
+    except TypeError, struct.error:
         pass
 
     # The rows are checked one by one, so that the error names the damaged key.

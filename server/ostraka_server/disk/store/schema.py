@@ -263,7 +263,7 @@ def checked_state(row: Sequence[Any], store_name: str) -> tuple[MachineState, To
     try:
         if crc == _state_crc(state, totals):
             return state, totals
-    except (TypeError, struct.error):  # Corruption can also change the type of a column value.
+    except TypeError, struct.error:  # Corruption can also change the type of a column value.
         pass
     raise DamagedStore(store_name, "checksum mismatch in the state table")
 

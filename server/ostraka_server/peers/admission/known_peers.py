@@ -111,7 +111,7 @@ def restore(text: str, cluster: int, roster: Roster, routes: dict[str, Route]) -
         directory = Directory.decode(bytes.fromhex(content["directory"])) if content["directory"] else roster.directory
         contacts = {int(hex_id, 16): _contact(saved) for hex_id, saved in content["nodes"].items()}
         saved_routes = {name: Route(*map(str, addresses)) for name, addresses in content["routes"].items()}
-    except (ValueError, KeyError, AttributeError, TypeError, RecursionError):
+    except ValueError, KeyError, AttributeError, TypeError, RecursionError:
         return False
 
     routes.update(saved_routes)

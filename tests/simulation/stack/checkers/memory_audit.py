@@ -16,7 +16,7 @@ def check(hosts: Iterable[Host], *, disks_damaged: bool) -> None:
     for host in hosts:
         try:
             found = _differences(host.up.replicas)
-        except (LogCorrupt, audit.UndetectedDamage):  # The node has not detected this damage yet.
+        except LogCorrupt, audit.UndetectedDamage:  # The node has not detected this damage yet.
             if not disks_damaged:
                 raise
         else:

@@ -66,7 +66,7 @@ async def _replace_a_node(crash: Crash, reached: dict[int, int], cluster: Cluste
         try:
             await client.replace_node(old.name, new.name, wait_timeout=CHANGED_WITHIN_S)
             break
-        except (OutcomeUnknown, Retryable, ChangeRejected):
+        except OutcomeUnknown, Retryable, ChangeRejected:
             assert cluster.now < end, "the change does not finish"
             await cluster.sleep(0.2)
     reached.update({host.number: host.crash_trigger.reached - points for host, points in before.items()})

@@ -314,7 +314,7 @@ class Run:
                 await client.finish_upgrade(without=[host.name for host in scene.lost_nodes], timeout=2.0)
                 self.trace.count("upgrade finished")
                 return
-            except (NotUpgraded, OutcomeUnknown, Retryable):
+            except NotUpgraded, OutcomeUnknown, Retryable:
                 if self._cluster.now > end:
                     raise self._late("the upgrade is finished", UPGRADED_WITHIN_S) from None
             await self._cluster.sleep(0.1)

@@ -69,7 +69,7 @@ class Counters:
                 increments = [Increment(key, amount, ttl=ttl) for key in keys]
                 done = await client.txn(then=[*increments, *others], timeout=timeout)
                 results = list(done.results)
-        except (AnswerLost, OutcomeUnknown, asyncio.CancelledError):
+        except AnswerLost, OutcomeUnknown, asyncio.CancelledError:
             raise
         except Exception:
             for key, attempt in zip(keys, attempts, strict=True):

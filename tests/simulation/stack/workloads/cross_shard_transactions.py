@@ -191,7 +191,7 @@ class TxnLoad:
         try:
             with prompt(client.process, timeout):
                 done = await client.txn(unchanged, then=puts, timeout=timeout)
-        except (AnswerLost, OutcomeUnknown, asyncio.CancelledError):
+        except AnswerLost, OutcomeUnknown, asyncio.CancelledError:
             self._note(begun, None, Outcome.UNKNOWN, steps)
             raise
         if done.succeeded:
@@ -218,7 +218,7 @@ class TxnLoad:
             steps = [Append(key, number) for key in keys]
             with prompt(client.process, timeout):
                 done = await client.txn(unchanged, then=puts, timeout=timeout)
-        except (AnswerLost, OutcomeUnknown, asyncio.CancelledError):
+        except AnswerLost, OutcomeUnknown, asyncio.CancelledError:
             self._note(begun, None, Outcome.UNKNOWN, steps)
             raise
         if done.succeeded:

@@ -119,7 +119,7 @@ class Load:
                         call.ok(await self._transactions.execute(client, request, timeout))
                     else:
                         await _send(client, call, request, stale, timeout)
-            except (AnswerLost, OutcomeUnknown):
+            except AnswerLost, OutcomeUnknown:
                 call.unknown()
             except OstrakaError:
                 call.failed()

@@ -54,7 +54,7 @@ class Sales:
         try:
             with prompt(client.process, timeout):
                 done = await client.txn([is_unchanged], then=writes, timeout=timeout)
-        except (AnswerLost, OutcomeUnknown, asyncio.CancelledError):
+        except AnswerLost, OutcomeUnknown, asyncio.CancelledError:
             self._note(begun, None, Outcome.UNKNOWN, Append(self._log, number))
             raise
         if done.succeeded:

@@ -75,12 +75,12 @@ def _are_equal(first: object, second: object) -> bool:
             distance = first - second
             return not distance
         return bool(first == second)
-    except (TypeError, ValueError):  # The comparison of two arrays has no truth value.
+    except TypeError, ValueError:  # The comparison of two arrays has no truth value.
         return False
 
 
 def _equals_its_copy(value: object) -> bool:
     try:
         return _are_equal(value, copy.deepcopy(value))
-    except (TypeError, copy.Error):
+    except TypeError, copy.Error:
         return False

@@ -82,7 +82,7 @@ def _member(tree: Any, read_paths: list[list[Any]]) -> Any:
         try:
             for step in read_path:
                 part = part[step]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             continue
         return part
     return None

@@ -217,7 +217,7 @@ class BuiltinServer:
         for _ in range(1 if is_busy else ACCEPTS_MAX):
             try:
                 accepted, (host, port, *_) = listener.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError as error:
                 # The socket stays readable, for example if no file descriptor is left, so a retry needs a pause.

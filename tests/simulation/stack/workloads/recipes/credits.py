@@ -70,7 +70,7 @@ class Credits:
         self._allowed.append({0, 1})
         try:
             await client.queue(NAME).put(str(BASE**number))
-        except (Retryable, Permanent):
+        except Retryable, Permanent:
             self._allowed[number] = {0}
             raise
         self._allowed[number] = {1}

@@ -129,7 +129,7 @@ class FailingJobs:
         (job, value), began = self._new(key), self._scene.cluster.now
         try:
             job_id = await self._queue(client).put(job.value, delay=job.delay, key=key)
-        except (Retryable, Permanent):
+        except Retryable, Permanent:
             value.is_rejected = True
             raise
         if self._jobs[job_id].finished_at < began:

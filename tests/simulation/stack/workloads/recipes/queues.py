@@ -94,7 +94,7 @@ class Queues:
         try:
             await queue.put(str(len(self._jobs) - 1))
             history.is_added = True
-        except (Retryable, Permanent):
+        except Retryable, Permanent:
             history.is_added = False
         except OstrakaError:
             self._scene.count("job perhaps added")
@@ -141,7 +141,7 @@ class Queues:
         async with job:
             try:
                 done = await job.ack(count, Put(f"{self._records}{job.text}/delivery", str(job.deliveries)))
-            except (Retryable, Permanent):
+            except Retryable, Permanent:
                 history.rejected.add(job.deliveries)
                 raise
         history.acknowledged = job.deliveries
@@ -158,7 +158,7 @@ class Queues:
         async with job:
             try:
                 following = await queue._ack_and_take(job)
-            except (Retryable, Permanent):
+            except Retryable, Permanent:
                 history.unrecorded.remove(job.deliveries)
                 raise
         if history.acknowledged or job.deliveries < max(history.deliveries):
