@@ -58,7 +58,7 @@ EVENTS = {
 }
 """The functions that are called once for each event of a kind."""
 
-Request = Callable[[], object]
+type Request = Callable[[], object]
 
 
 class Work(NamedTuple):

@@ -14,7 +14,6 @@ import statistics
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from time import perf_counter
-from typing import TypeVar
 
 from bench import options
 from bench.histogram import Histogram
@@ -26,16 +25,15 @@ P50 = "p50 ms"
 P99 = "p99 ms"
 WARM_UP_S = 0.2
 
-Side = TypeVar("Side")
 
-Sample = Mapping[str, float]
+type Sample = Mapping[str, float]
 """The figures of one side in one round, by name."""
 
-Rounds = dict[str, dict[str, list[float]]]
+type Rounds = dict[str, dict[str, list[float]]]
 """The measurements of one load: for each side and each figure, one value per round."""
 
 
-def alternate(load: str, sides: Mapping[str, Side], measure: Callable[[Side], Sample], rounds: int) -> Rounds:
+def alternate[Side](load: str, sides: Mapping[str, Side], measure: Callable[[Side], Sample], rounds: int) -> Rounds:
     """Measure each side once per round, and show the progress. The order of the sides reverses after every round."""
     found: Rounds = {}
     for number in range(rounds):

@@ -26,7 +26,7 @@ BEFORE_FAULT_S = (0.7, 1.0)
 PUTS_AFTER_FAULT = 20
 PAUSE_S_MAX = 60
 
-Fault = Callable[[Cluster, int], AbstractContextManager[None]]
+type Fault = Callable[[Cluster, int], AbstractContextManager[None]]
 """Takes the process with this ID out of a cluster until the end of a `with` block."""
 
 

@@ -22,7 +22,7 @@ TTL_S = 10
 LOADS = {"1 caller": (1, 1), "100 callers, 100 locks": (100, 100), "20 callers, 1 lock": (20, 1)}
 """The number of callers and of locks."""
 
-Connect = Callable[[], contextlib.AbstractAsyncContextManager[Any]]
+type Connect = Callable[[], contextlib.AbstractAsyncContextManager[Any]]
 """Returns a client of either system. Both have the method `lock(name, timeout=...)`."""
 
 

@@ -33,7 +33,7 @@ IDLE_CORES = 0.5
 SETTLING_SECONDS_MAX = 600
 """A row starts when all nodes together use less than `IDLE_CORES`, so that it does not pay for the previous one."""
 
-Fill = Callable[[Cluster, int], Coroutine[None, None, None]]
+type Fill = Callable[[Cluster, int], Coroutine[None, None, None]]
 """Puts a number of keys into a new cluster."""
 
 

@@ -32,7 +32,7 @@ class LoadFailed(Exception):
     """The load could not run. The message gives the reason."""
 
 
-def run(endpoints: list[str], workload: Workload, *, filling: bool) -> Generator[Interval, None, None]:
+def run(endpoints: list[str], workload: Workload, *, filling: bool) -> Generator[Interval]:
     """Run the workload and yield each second's measurements, followed by those of the late responses.
 
     If `filling` is set, every key is put first. Raises LoadFailed if the cluster does not respond before the load

@@ -26,7 +26,7 @@ JOB_RATE = "jobs/s"
 CPU = "CPU ms per job"
 LONGEST_WAIT = "longest wait for a job, ms"
 
-Worker = Callable[[], AbstractContextManager[Callable[[], object]]]
+type Worker = Callable[[], AbstractContextManager[Callable[[], object]]]
 """Connects to a queue, and yields a function that calls `handle` for each job until the queue is empty."""
 
 _CONTEXT = multiprocessing.get_context("forkserver")

@@ -43,7 +43,7 @@ COMPARISON = "comparison"
 """The load that has the peers as its sides."""
 CONCURRENT = "Ostraka with concurrency"
 
-Record = Callable[[str, Sample], None]
+type Record = Callable[[str, Sample], None]
 """Takes the name of a load, and its figures in one round."""
 
 

@@ -43,7 +43,7 @@ sync = os.fdatasync
 os.fdatasync = lambda descriptor: (time.sleep(0.015), sync(descriptor))[1]
 """
 
-Figures = dict[str, float]
+type Figures = dict[str, float]
 
 
 def _key_in(shard: str) -> str:

@@ -6,7 +6,7 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Literal
 
-Operation = Literal["put", "get", "delete", "range"]
+type Operation = Literal["put", "get", "delete", "range"]
 OPERATIONS: tuple[Operation, ...] = ("put", "get", "delete", "range")
 
 

@@ -178,7 +178,7 @@ def _base_class(original: type, imports: set[str]) -> str:
     """Return the source of the class with the generated methods for an asyncio class, and add its imports."""
     name = original.__name__
     if original is BaseLock:  # Its subclasses wrap different classes.
-        head = f'AnyLock = TypeVar("AnyLock", bound=locks.{name})\nclass {name}Methods(Wrapper[AnyLock]):'
+        head = f"class {name}Methods[AnyLock: locks.{name}](Wrapper[AnyLock]):"
     else:
         head = f"class {name}Methods(Wrapper[aio.{name}]):"
 
@@ -202,7 +202,7 @@ def _method(original: type, name: str, body: Body, imports: set[str]) -> Iterato
             each for each in method.decorator_list if ast.unparse(each).startswith(_KEPT_DECORATORS)
         ]
         method.body = []
-        imports.update(_imports(home, method.args, *method.decorator_list))
+        imports.update(_imports(home, *method.type_params, method.args, *method.decorator_list))
 
         result = ast.unparse(method.returns).replace("Scan", "Rows").replace("AsyncIterator", "Iterator")
         if body is CREATES:

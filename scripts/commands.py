@@ -15,7 +15,7 @@ from scripts.documents import sentence_per_line, table
 SETTINGS = "serve"
 """The command whose options are the node settings. They are documented in separate tables."""
 HEAD = ("option", "meaning")
-Option = tuple[str, str]
+type Option = tuple[str, str]
 """The syntax of an option, and its help text."""
 
 

@@ -130,7 +130,7 @@ class Periods:
         )
 
 
-Line = Sequence[Number | Graph | Periods]
+type Line = Sequence[Number | Graph | Periods]
 """Panels that share the width of the page."""
 
 

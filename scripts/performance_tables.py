@@ -37,7 +37,7 @@ from scripts.documents import table
 from scripts.performance_plots import PLOTS, Plot
 from scripts.results import Result, Results
 
-Cell = Callable[[Rounds], str]
+type Cell = Callable[[Rounds], str]
 
 CLIENT_KINDS = {"sdk": "The SDK's stream", "watch": "Two `Watch` RPCs"}
 TRANSFER_SIDES = {"One shard": ONE_SHARD, "Two shards": TWO_SHARDS, "etcd": ETCD}

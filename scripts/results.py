@@ -39,5 +39,5 @@ class Result:
         (folder / f"{self.part}.json").write_text(text + "\n")
 
 
-Results = Mapping[str, Result]
+type Results = Mapping[str, Result]
 """The latest result of each part, by the part's name."""

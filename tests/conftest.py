@@ -8,7 +8,6 @@ import signal
 import sys
 from collections.abc import Generator
 from types import FrameType
-from typing import TypeVar
 
 import pytest
 from hypothesis import settings
@@ -143,9 +142,6 @@ def pytest_runtest_call(item: pytest.Item) -> None:
     item.stash[PHASE_STARTED] = ticks_since_boot()
 
 
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     return _fail_skip_in_ci((yield))
@@ -156,7 +152,7 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
     return _fail_skip_in_ci((yield))
 
 
-def _fail_skip_in_ci(report: Report) -> Report:
+def _fail_skip_in_ci[Report: (pytest.TestReport, pytest.CollectReport)](report: Report) -> Report:
     """Turn a skip into a failure in CI (`.ci/run` sets CI=true), which must provide every tool and privilege."""
     if report.skipped and not hasattr(report, "wasxfail") and os.environ.get("CI") == "true":
         report.outcome = "failed"

@@ -25,7 +25,7 @@ from ostraka_server.peers.sockets import TcpSockets
 from tests.tls.organization import Organization
 
 ITERATIONS_MAX = 12
-Work = Callable[[], Coroutine[Any, Any, object]]
+type Work = Callable[[], Coroutine[Any, Any, object]]
 
 
 async def iterations(count: int) -> None:

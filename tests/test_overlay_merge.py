@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from ostraka_server.overlay_merge import merge_overlay
 
-Row = tuple[bytes, str]
+type Row = tuple[bytes, str]
 
 KEYS = st.binary(min_size=1, max_size=1)
 

@@ -3,11 +3,8 @@
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from math import ceil
-from typing import TypeVar
 
 import pytest
-
-Value = TypeVar("Value")
 
 SHRINK_FACTOR = 7
 """The quick tier divides the seeds, examples and crash points of a scaled test by this number.
@@ -39,7 +36,7 @@ def scaled(count: int) -> int:
     return ceil(count / SHRINK_FACTOR) if selected is Tier.QUICK else count
 
 
-def sampled(values: Sequence[Value]) -> Sequence[Value]:
+def sampled[Value](values: Sequence[Value]) -> Sequence[Value]:
     """Return the crash points or other cases for a test that has the marker `scaled`. A sample is evenly spaced."""
     return values[::SHRINK_FACTOR] if selected is Tier.QUICK else values
 

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from bench import client_process, clusters, machine
 from bench.client_process import ClientProcess
@@ -27,8 +27,6 @@ from bench.sites.network import HOME, MTU, SITES, Link, Network, default_congest
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError
 from ostraka.testing._devcluster.launcher import Launcher, log_tail
-
-Result = TypeVar("Result")
 
 SPLIT_KEY = "m"
 """The first key of Ostraka's second shard."""
@@ -119,7 +117,7 @@ class Cluster(ABC):
                 command, self._bed.environment(name), directory / f"{name}.log"
             )
 
-    def _until(self, goal: str, attempt: Callable[[], Result]) -> Result:
+    def _until[Result](self, goal: str, attempt: Callable[[], Result]) -> Result:
         """Repeat `attempt` until it returns a true value. Raises NotStarted on a timeout, or if a node has failed."""
         deadline = time.monotonic() + _WAIT_S
         problem = ""
@@ -204,7 +202,7 @@ class Ostraka(Cluster):
         }
         self._launch(node, f"n{node}", [*self._PROGRAM, "serve", *self._flags], {**flags, **membership})
 
-    def _call(self, request: Callable[[Client], Awaitable[Result]]) -> Result:
+    def _call[Result](self, request: Callable[[Client], Awaitable[Result]]) -> Result:
         async def run() -> Result:
             async with Client(self._endpoint(HOME)) as client:
                 return await request(client)

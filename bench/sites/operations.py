@@ -17,7 +17,7 @@ from typing import Any
 from bench.comparison import ETCD, Sample
 from bench.sites.value_clients import connect
 
-Operation = Callable[[], Awaitable[object]]
+type Operation = Callable[[], Awaitable[object]]
 
 GET = "Get, on average"
 WEIGHTED_GET = 'Get with `"weighted"`, on average'

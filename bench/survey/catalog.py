@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from bench.survey.side import Side
@@ -20,8 +20,6 @@ LINEAR = FACTOR
 """With `CONSTANT`, the growth from the small to the large size that an operation's job requires."""
 ETCD = "etcd"
 """The baseline of the rows that also run on etcd."""
-
-Function = TypeVar("Function", bound="Callable[[Side, int], object]")
 
 
 class Setting(StrEnum):
@@ -66,7 +64,7 @@ _ROWS: dict[str, Row] = {}
 _PROCESS_GROUPS = ("commands", "starts")
 
 
-def row(
+def row[Function: Callable[[Side, int], object]](
     small_size: int, growth: int, baseline: str = "", *, on: Setting = Setting.PLAIN, new_cluster: bool = False
 ) -> Callable[[Function], Function]:
     """Return a decorator that adds a function to the survey. `Row` describes the arguments."""

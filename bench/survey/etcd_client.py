@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -16,10 +16,8 @@ TXNS_IN_FLIGHT = 8
 LEASE_TTL_S = 600
 ANY_MESSAGE_SIZE = [("grpc.max_receive_message_length", -1)]
 
-Item = TypeVar("Item")
 
-
-def chunks(items: Sequence[Item], size: int = TXN_OPERATIONS_MAX) -> list[Sequence[Item]]:
+def chunks[Item](items: Sequence[Item], size: int = TXN_OPERATIONS_MAX) -> list[Sequence[Item]]:
     return [items[start : start + size] for start in range(0, len(items), size)]
 
 

@@ -14,7 +14,7 @@ from functools import cached_property, partial
 from http.client import HTTPConnection
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -31,8 +31,7 @@ PREFIX = b"row"
 """The start of every row's prefix."""
 OSTRAKA = (sys.executable, "-m", "ostraka")
 
-Items = Sequence[tuple[bytes, bytes]]
-Found = TypeVar("Found")
+type Items = Sequence[tuple[bytes, bytes]]
 
 
 class Nodes:
@@ -196,7 +195,7 @@ def fetch(connection: HTTPConnection | str, path: str, body: object = None) -> b
     return page
 
 
-def until(attempt: Callable[[], Found | None]) -> Found:
+def until[Found](attempt: Callable[[], Found | None]) -> Found:
     """Repeat a call until it returns a true value. Raises TimeoutError."""
     deadline = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
+from typing import Any, Concatenate, Self, overload
 
 from ostraka._aio.access import Access
 from ostraka._aio.cache.cache import Cache
@@ -93,10 +93,6 @@ __all__ = [
     "TypedWatch",
     "Watch",
 ]
-
-Done = TypeVar("Done")
-Parameters = ParamSpec("Parameters")
-Owner = TypeVar("Owner")
 
 
 class Client(
@@ -245,7 +241,7 @@ class Client(
         """
         return Transaction(self, fence, lambda: seconds_of(timeout))
 
-    async def transact(
+    async def transact[Done](
         self,
         function: Callable[[Transaction], Awaitable[Done]],
         *,
@@ -275,12 +271,12 @@ class Client(
             return await self._attempts(fence, timeout).run(function)
 
     @overload
-    def transactional(  # type: ignore[overload-overlap]  # A function's second parameter is no transaction.
+    def transactional[**Parameters, Done](  # type: ignore[overload-overlap]  # A function's second parameter is no transaction.
         self, function: Callable[Concatenate[Transaction, Parameters], Awaitable[Done]]
     ) -> Transactional[Transaction, Parameters, Coroutine[Any, Any, Done]]: ...
 
     @overload
-    def transactional(
+    def transactional[Owner, **Parameters, Done](
         self, function: Callable[Concatenate[Owner, Transaction, Parameters], Awaitable[Done]]
     ) -> TransactionalMethod[Owner, Transaction, Parameters, Coroutine[Any, Any, Done]]: ...
 

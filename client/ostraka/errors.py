@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import enum
 import re
-from typing import ClassVar, Final, Self, TypeVar
+from typing import ClassVar, Final, Self
 
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error
@@ -118,10 +118,7 @@ class OstrakaError(Exception):
         return type(self)(self.why, detail=self.detail)
 
 
-_ErrorT = TypeVar("_ErrorT", bound=OstrakaError)
-
-
-def _shown_as_base(kind: type[_ErrorT]) -> type[_ErrorT]:
+def _shown_as_base[ErrorT: OstrakaError](kind: type[ErrorT]) -> type[ErrorT]:
     """Make a private exception class appear under its first base's name in tracebacks and `repr`."""
     name = kind.__name__
 

@@ -33,7 +33,7 @@ from ostraka.balancing import Balancing, EndpointState
 
 __all__ = ["register"]
 
-Read = Callable[[EndpointState], float | None]
+type Read = Callable[[EndpointState], float | None]
 
 _CALLS: Final = Family("ostraka_client_calls", "Number of calls that have ended.", "counter")
 _DURATIONS: Final = Family("ostraka_client_call_duration_seconds", "Duration of calls, including retries.", "histogram")

@@ -21,7 +21,7 @@ ROUNDS_PER_EPOCH: Final = 10**9
 SEAL_TAG: Final = bytes([wire.Entry.SEAL_FIELD_NUMBER << 3 | 2])
 """The first byte of a seal's payload: the protobuf tag of `Entry.seal`. No other payload has to be parsed."""
 
-Voters = Mapping[ReplicaId, str]
+type Voters = Mapping[ReplicaId, str]
 """The replicas that vote in an epoch, each with the name of its node."""
 
 

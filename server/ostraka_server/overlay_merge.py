@@ -10,15 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import gt, lt
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 _KEY: Final = 0
 """The index of the key, in a row and in an element of the upper layer."""
 
-Row = TypeVar("Row", bound=tuple[Any, ...])
 
-
-def merge_overlay(
+def merge_overlay[Row: tuple[Any, ...]](
     above: Iterator[tuple[bytes, Row | None]], below: Iterable[Sequence[Row]], *, descending: bool = False
 ) -> Iterator[Sequence[Row]]:
     """Yield batches of the rows of `below`, with the changes in `above` applied.

@@ -80,7 +80,7 @@ row_of: Final[Callable[[Iterable[Any]], Row]] = partial(tuple.__new__, Row)
 """Builds a `Row` from its fields. It is about twice as fast as `Row._make`, because it does not check their number."""
 
 
-LeaseIds = Mapping[bytes, int]
+type LeaseIds = Mapping[bytes, int]
 """The lease id of each key whose current row has one."""
 
 NO_LEASES: Final[LeaseIds] = MappingProxyType({})
@@ -91,7 +91,7 @@ def with_leases(rows: Iterable[Row], leases: LeaseIds) -> list[Row]:
     return [row_of((*row[:LEASE], leases[row[KEY]])) if row[KEY] in leases else row for row in rows]
 
 
-PastFields = tuple[bytes, bytes, int, int, int, int, int]
+type PastFields = tuple[bytes, bytes, int, int, int, int, int]
 """An old version of a row: the fields of a `Row`, and the `end_revision` that replaced or deleted it.
 
 `mod_revision < end_revision`. The versions of a key never overlap, so `key` and `mod_revision` identify one. This is a
@@ -148,11 +148,11 @@ STORED: Final = _Stored()
 Compare with it by identity. A store accepts it in a `Delta` from feature level 11 on.
 """
 
-PastCursor = tuple[int, bytes, int]
+type PastCursor = tuple[int, bytes, int]
 """A place in the store's table of old row versions, from which a scan continues. Only the store interprets it."""
 
 
-Bounds = tuple[bytes, bytes | None]
+type Bounds = tuple[bytes, bytes | None]
 """The key range `[start, end)`. An `end` of None means that the range is unbounded."""
 
 

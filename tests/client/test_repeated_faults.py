@@ -33,7 +33,7 @@ OUTAGE_S = 1.0
 CALM_S = 30.0
 """The time between two faults, in which every backoff ends."""
 
-Fault = Callable[[Faulty, FakeNode], None]
+type Fault = Callable[[Faulty, FakeNode], None]
 """Causes a fault, given the cluster and its leader."""
 
 

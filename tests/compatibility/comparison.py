@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-Offer = Mapping[str, Mapping[str, Any]]
+type Offer = Mapping[str, Mapping[str, Any]]
 
 NEEDED = "needs"
 GIVEN = "gives"

@@ -23,7 +23,7 @@ from grpc_tools import protoc
 from tests.compatibility.comparison import Offer
 
 PUBLIC = "ostraka.v1."
-Things = Iterator[tuple[str, dict[str, Any]]]
+type Things = Iterator[tuple[str, dict[str, Any]]]
 
 
 def compiled(folder: Path) -> FileDescriptorSet:

@@ -59,9 +59,9 @@ OPERATORS = (
     *("__eq__", "__ne__", "__lt__", "__gt__", "__le__", "__ge__"),
 )
 
-Names = Mapping[str, Sequence[str]]
+type Names = Mapping[str, Sequence[str]]
 """Of each module, names that it offers."""
-Things = Iterator[tuple[str, dict[str, Any]]]
+type Things = Iterator[tuple[str, dict[str, Any]]]
 
 
 def public_names(modules: Iterable[str] = MODULES) -> Names:

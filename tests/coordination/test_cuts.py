@@ -21,7 +21,7 @@ from tests.tiers import scaled
 KEYS = "a1", "a2", "b1", "b2", "c1", "c2"
 """The first letter names the shard."""
 HOUR_MS = 3_600_000
-Process = Generator[None, Any, Any]
+type Process = Generator[None, Any, Any]
 
 
 class Shard:

@@ -12,7 +12,7 @@ from tests.deploy.container import Container, Mount
 from tests.deploy.hosts import Host
 from tests.deploy.image import Image
 
-Manifest = dict[str, Any]
+type Manifest = dict[str, Any]
 
 
 class NotFound(Exception):

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
 
-Action = Callable[[Path], object]
+type Action = Callable[[Path], object]
 """Receives the path of the data directory."""
 
 

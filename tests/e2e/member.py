@@ -31,7 +31,7 @@ It is for programs whose input, output or process group a test needs. Servers ar
 segment_bytes: int | None = None
 """The size of a log segment, unless a test configures one. `tests/conftest.py` sets it, and `make soak` does not."""
 
-Wrapper = Callable[[Node], Sequence[str]]
+type Wrapper = Callable[[Node], Sequence[str]]
 """Returns the prefix of a node's command: a program that executes the node, such as a tracer."""
 
 

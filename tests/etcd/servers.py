@@ -9,7 +9,6 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from time import perf_counter, sleep
-from typing import TypeVar
 
 import grpc
 
@@ -23,15 +22,13 @@ from tests.e2e.member import environment
 from tests.etcd.differential.connection import TIMEOUT_S, Connection
 from tests.processes import in_background
 
-Result = TypeVar("Result")
-
 
 def without_etcd_settings() -> dict[str, str]:
     """Return an environment in which etcd and etcdctl get their settings only from the command line."""
     return {name: text for name, text in os.environ.items() if not name.startswith("ETCD")}
 
 
-def wait_for(what: str, attempt: Callable[[], Result]) -> Result:
+def wait_for[Result](what: str, attempt: Callable[[], Result]) -> Result:
     """Repeat `attempt` until its result is true, and return that result."""
     deadline = perf_counter() + START_SECONDS_MAX
     while not (result := attempt()):

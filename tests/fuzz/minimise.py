@@ -7,14 +7,11 @@ pass over all pieces of each size.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
-
-Case = TypeVar("Case", bytes, tuple[object, ...])
 
 TRIES_MAX = 2000
 
 
-def minimise(case: Case, fails: Callable[[Case], bool]) -> Case:
+def minimise[Case: (bytes, tuple[object, ...])](case: Case, fails: Callable[[Case], bool]) -> Case:
     """Return the smallest failing part of the failing `case` that is found within TRIES_MAX attempts."""
     tries = 0
     size = len(case)

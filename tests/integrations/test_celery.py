@@ -260,7 +260,7 @@ def test_a_standby_with_further_tasks_warns_once(site, caplog, schedule, setting
     active, standby = site.started(), site.started(schedule, **settings)
     assert site.tick(standby) + site.tick(active) == []
     logged = [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
-    assert len(logged) == len(warnings) and all(map(str.__contains__, logged, warnings))
+    assert len(logged) == len(warnings) and all(map(str.__contains__, logged, warnings, strict=True))
 
 
 @pytest.mark.parametrize(("task", "settings"), [("reindex", {}), ("report", {"broker_url": "memory:///staging"})])

@@ -40,7 +40,7 @@ LOAD = "/api/v1/namespaces/kube-public/configmaps"
 TRANSIENT = r"code = (Unavailable|DeadlineExceeded)|etcdserver: (request timed out|leader changed|no leader)"
 """The texts of UNAVAILABLE and of timeouts. etcd's client removes the status code from the errors that it knows."""
 
-Objects = Iterable[tuple[str, dict[str, Any]]]
+type Objects = Iterable[tuple[str, dict[str, Any]]]
 """The paths and the contents of objects."""
 
 

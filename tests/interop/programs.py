@@ -11,17 +11,15 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from time import perf_counter, sleep
-from typing import Any, TypeVar
+from typing import Any
 
 from ostraka.errors import OstrakaError
-
-Result = TypeVar("Result")
 
 SECONDS_MAX = 180
 POLL_SECONDS = 0.5
 
 
-def until(attempt: Callable[[], Result], what: str, seconds: float = SECONDS_MAX) -> Result:
+def until[Result](attempt: Callable[[], Result], what: str, seconds: float = SECONDS_MAX) -> Result:
     """Return the first true result of `attempt`. A failed request or command counts as a false result."""
     deadline = perf_counter() + seconds
     while True:

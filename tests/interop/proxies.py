@@ -75,5 +75,5 @@ def direct(programs: Programs, server: str, certificates: Path | None) -> str:
     return server
 
 
-Route = Callable[[Programs, str, Path | None], str]
+type Route = Callable[[Programs, str, Path | None], str]
 ROUTES: tuple[Route, ...] = (direct, nginx, haproxy)

@@ -20,7 +20,7 @@ from tests.model.outcome import Rejected, Rejection
 from tests.model.ranges import fill_range, within
 from tests.model.transactions import chosen, decisions
 
-State = Mapping[bytes, KeyValue]
+type State = Mapping[bytes, KeyValue]
 """The existing rows by key. A state is never modified once it belongs to a shard."""
 
 _UNREPORTED_ID = 99

@@ -29,7 +29,7 @@ VALUES = (b"", b"1", b"2", b"a longer value, which counts for more bytes than it
 UNKNOWN_ENUM_VALUE = 7
 """A number that is not a value of any enum."""
 
-Options = dict[str, Any]
+type Options = dict[str, Any]
 
 
 class Draws:

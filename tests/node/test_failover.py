@@ -29,7 +29,7 @@ FAR_APART = Conditions(delay_s=(0.058, 0.062))
 PAUSE_S = 0.15
 TRANSACTION_PAUSE_S = 0.5
 
-Call = Callable[[], Awaitable[object]]
+type Call = Callable[[], Awaitable[object]]
 
 
 async def longest_pause(cluster: Cluster, calls: Iterable[Call], fault: Callable[[], object], seconds: float) -> float:

@@ -13,7 +13,7 @@ from ostraka_server.values import Entry
 from tests.paxos import formatting
 from tests.paxos.member import Member
 
-Flight = tuple[int, int, Message]
+type Flight = tuple[int, int, Message]
 """A message in flight, as (sender, receiver, message)."""
 
 DELIVERIES_MAX = 10_000

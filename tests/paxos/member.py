@@ -15,7 +15,7 @@ from ostraka_server.paxos.messages import Decided, Message, Send
 from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
 from tests.paxos import formatting
 
-Outbox = Callable[[int, int, Message], None]
+type Outbox = Callable[[int, int, Message], None]
 """Sends a message, given (sender, receiver, message)."""
 
 PIECE_ENTRIES = 4

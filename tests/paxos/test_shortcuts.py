@@ -137,7 +137,7 @@ FOLLOWER_EVENTS: dict[str, Callable[[Node], object]] = {
     "time out": time_out,
 }
 
-State = Callable[[], Node]
+type State = Callable[[], Node]
 """Creates a new node in one state."""
 
 

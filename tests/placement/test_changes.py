@@ -11,7 +11,7 @@ from ostraka_server.peers.admission.hellos import HELLO_BYTES_MAX
 from ostraka_server.placement.changes import Cause, Change, Changes, Rejection
 from tests.placement.model import RESERVE_BYTES, STORE_BYTES, Model
 
-Request = Callable[[Changes], Change]
+type Request = Callable[[Changes], Change]
 
 
 def rejection(model: Model, request: Request) -> Rejection:

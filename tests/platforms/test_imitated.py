@@ -17,7 +17,7 @@ from tests.platforms.imitation import MACOS, WINDOWS, imitating
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 CLI = ("-m", "ostraka")
-Python = Callable[..., subprocess.CompletedProcess[bytes]]
+type Python = Callable[..., subprocess.CompletedProcess[bytes]]
 
 
 @pytest.fixture(scope="module")

@@ -42,7 +42,7 @@ CONNECTION = 0
 MESSAGE_PREFIX = struct.Struct(">BI")
 """The prefix of a gRPC message: whether it is compressed, and its length."""
 
-Headers = Iterable[tuple[str, str | None]]
+type Headers = Iterable[tuple[str, str | None]]
 """The headers of a request. They replace the usual ones of the same name, and the value None omits one."""
 
 

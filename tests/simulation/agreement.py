@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.simulation.violation import Violation
 
-Ballot = tuple[int, int, int]
+type Ballot = tuple[int, int, int]
 """Epoch, round and replica."""
 
 SEAL_TAG = b"\x52"

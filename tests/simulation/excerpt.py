@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Plan
-from tests.simulation.tier import PlanT
 
 NONE = "none"
 """The notation for an empty `keep`."""
@@ -37,7 +36,7 @@ class Excerpt:
             load=left.load if left.load != drawn.load else None,
         )
 
-    def of(self, drawn: PlanT) -> PlanT:
+    def of[PlanT: Plan](self, drawn: PlanT) -> PlanT:
         """Apply the excerpt to a drawn plan."""
         return replace(
             drawn,

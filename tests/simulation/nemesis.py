@@ -11,7 +11,7 @@ from tests.simulation.plan import Injection, Plan
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 
-Injector = Callable[[Random], None]
+type Injector = Callable[[Random], None]
 """Injects a fault of one class, and counts it in the trace if it had an effect."""
 
 

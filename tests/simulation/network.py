@@ -11,14 +11,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Generic, TypeVar
 
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Link
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 
-Message = TypeVar("Message")
 USUAL_DELAY_S = (0.001, 0.004)
 FLICKER_LOSS = 0.6
 REMEMBERED = 400
@@ -105,7 +103,7 @@ class Links:
         self._flickers_until.clear()
 
 
-class Network(Links, Generic[Message]):
+class Network[Message](Links):
     """Carries messages between addresses. `conditions` may be replaced at any time.
 
     Messages on a blocked link are lost.

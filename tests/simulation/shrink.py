@@ -14,13 +14,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from math import ceil
 from time import perf_counter
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Injection, Plan
 from tests.simulation.tier import Outcome
 
-Part = TypeVar("Part")
 MILLISECOND = 0.001
 SECONDS_MIN = 1.0
 LOAD_MIN = 1 / 8
@@ -99,7 +98,7 @@ class Shrinker:
             pass
 
 
-def minimize(parts: Sequence[Part], fails: Callable[[Sequence[Part]], bool]) -> Sequence[Part]:
+def minimize[Part](parts: Sequence[Part], fails: Callable[[Sequence[Part]], bool]) -> Sequence[Part]:
     """Return a failing subset of the failing `parts` from which no single element can be removed."""
     if fails(()):
         return ()
@@ -116,7 +115,7 @@ def minimize(parts: Sequence[Part], fails: Callable[[Sequence[Part]], bool]) -> 
     return parts
 
 
-def _rests(parts: Sequence[Part], pieces: int) -> Iterator[tuple[Sequence[Part], int]]:
+def _rests[Part](parts: Sequence[Part], pieces: int) -> Iterator[tuple[Sequence[Part], int]]:
     """Yield each piece and then each complement, with the number of pieces to split it into next."""
     size = ceil(len(parts) / pieces)
     starts = range(0, len(parts), size)

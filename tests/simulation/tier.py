@@ -6,7 +6,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Plan
@@ -14,8 +14,6 @@ from tests.simulation.recorder import Recorder
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 from tests.simulation.violation import Violation
-
-PlanT = TypeVar("PlanT", bound=Plan)
 
 CRASH = "assertion"
 """The name that replaces the invariant when a run fails with an exception."""
@@ -44,7 +42,7 @@ class Outcome:
     failure: Failure | None
 
 
-class Tier(Protocol[PlanT]):
+class Tier[PlanT: Plan](Protocol):
     """A system under test. A run depends only on its plan, and a plan only on its seed and `always`."""
 
     @property

@@ -44,7 +44,7 @@ def run_task(task: Task) -> TaskResult:
     return TaskResult(outcome, process_time() - began)
 
 
-def run_tasks(tasks: Iterable[Task], processes: int | None, hash_seed: int) -> Generator[TaskResult, None, None]:
+def run_tasks(tasks: Iterable[Task], processes: int | None, hash_seed: int) -> Generator[TaskResult]:
     """Yield the result of each task in order. Closing the iterator cancels the tasks that have not started.
 
     The tasks run in `processes` new processes (by default, one per core) with `hash_seed` as the string hash seed. A

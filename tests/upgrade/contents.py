@@ -21,7 +21,7 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import RangeRequest
 from tests.upgrade.api import Api
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 ROWS = 400
 STAGE_SECONDS = 1.1

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from ostraka._core.calls.tracing import traced, untraced
 from ostraka._core.state.base import HasCore, core_of
@@ -26,8 +26,8 @@ from ostraka.v1.exchange_pb2 import Command
 
 __all__ = ["Access", "CreatedToken"]
 
-Names: TypeAlias = str | Iterable[str]
-Mode: TypeAlias = Literal["off", "audit", "on"]
+type Names = str | Iterable[str]
+type Mode = Literal["off", "audit", "on"]
 
 MODES: Final = {"off": pb.ACCESS_OFF, "audit": pb.ACCESS_AUDIT, "on": pb.ACCESS_ON}
 PERMISSIONS: Final = {

@@ -6,13 +6,11 @@ import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum, auto
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ostraka._core.scopes import transactions as _enclosing
 from ostraka._protocol.values import TxnResult
 from ostraka.txn import Operation
-
-Job_contra = TypeVar("Job_contra", contravariant=True)
 
 
 class TransactionState(Enum):
@@ -28,13 +26,13 @@ class TransactionState(Enum):
     """The commit has raised an exception, which says whether it was applied. It is also the state during the commit."""
 
 
-class RunningAcks(Protocol[Job_contra]):
+class RunningAcks[Job](Protocol):
     """The acknowledgements of an enclosing transaction. The queue's `Acks` implements and documents these members."""
 
-    def accepts(self, job: Job_contra) -> bool: ...
-    def add(self, job: Job_contra, operations: Sequence[Operation[Any]]) -> TxnResult: ...
-    def keep(self, job: Job_contra) -> None: ...
-    def is_kept(self, job: Job_contra) -> bool: ...
+    def accepts(self, job: Job) -> bool: ...
+    def add(self, job: Job, operations: Sequence[Operation[Any]]) -> TxnResult: ...
+    def keep(self, job: Job) -> None: ...
+    def is_kept(self, job: Job) -> bool: ...
 
 
 class Transaction(Protocol):

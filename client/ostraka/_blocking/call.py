@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ostraka._blocking.waiting import current_caller, new_lock, new_signal
 from ostraka._core.calls.direct import DirectCall
 from ostraka._core.leases.owners import calling_thread
 
-Result = TypeVar("Result")
 
-
-class BlockingCall(Generic[Result]):
+class BlockingCall[Result]:
     """One call of a synchronous client: a coroutine on the background event loop, for which a thread waits."""
 
     _is_cancelled = False

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from datetime import datetime
 from types import TracebackType
-from typing import Any, Concatenate, Literal, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, Literal, NamedTuple, Self, cast, overload
 
 from ostraka import aio
 from ostraka._aio.methods.admin import Progress
@@ -39,10 +39,6 @@ from ostraka._protocol.values import Event, KeyValue
 from ostraka._util.call_forms import rejects_positional_prefix
 from ostraka._util.public import public
 from ostraka.v1 import cluster_pb2
-
-Parameters = ParamSpec("Parameters")
-Owner = TypeVar("Owner")
-Result = TypeVar("Result")
 
 __all__ = ["Client", "Rows"]
 
@@ -231,7 +227,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
                 self._portal.run(bulk.write(window))
         return bulk.changed
 
-    def transact(
+    def transact[Result](
         self,
         function: Callable[[Transaction], Result],
         *,
@@ -262,12 +258,12 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             return transact(self._portal, self._inner._attempts(fence, timeout), function)
 
     @overload
-    def transactional(  # type: ignore[overload-overlap]  # A function's second parameter is no transaction.
+    def transactional[**Parameters, Result](  # type: ignore[overload-overlap]  # A function's second parameter is no transaction.
         self, function: Callable[Concatenate[Transaction, Parameters], Result]
     ) -> Transactional[Transaction, Parameters, Result]: ...
 
     @overload
-    def transactional(
+    def transactional[Owner, **Parameters, Result](
         self, function: Callable[Concatenate[Owner, Transaction, Parameters], Result]
     ) -> TransactionalMethod[Owner, Transaction, Parameters, Result]: ...
 

@@ -41,7 +41,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from ostraka._blocking import garbage, logs
 from ostraka._blocking.call import BlockingCall
@@ -54,9 +54,6 @@ from ostraka._core.state.base import BaseClient
 from ostraka._util import process, uwsgi_master
 from ostraka._util.clock import BootClock, BootClockLoop, time_limit
 from ostraka.errors import ClientClosed, OutcomeUnknown
-
-Result = TypeVar("Result")
-Value = TypeVar("Value")
 
 THREAD_NAME: Final = "ostraka-client"
 STANDBY_THREAD_NAME: Final = "ostraka-standby"
@@ -127,7 +124,7 @@ class _LifetimeMarker:
     """An object that is freed together with its owner, but is too new to be part of the current garbage collection."""
 
 
-class _WriteOnce(Generic[Value]):
+class _WriteOnce[Value]:
     """Keeps the first value that any thread offers.
 
     It uses one atomic operation on a dict, because a finalizer or a signal handler could deadlock on a lock.
@@ -185,7 +182,7 @@ class _LoopLink(process.Local):
         self._unattended: dict[BlockingCall[Any], None] = {}
         """The interrupted calls whose withdrawal was interrupted as well. The next call withdraws them."""
 
-    def run(self, coroutine: Coroutine[Any, Any, Result], *, is_short: bool = False) -> Result:
+    def run[Result](self, coroutine: Coroutine[Any, Any, Result], *, is_short: bool = False) -> Result:
         """Run a coroutine, wait for it, and return its result or raise its exception.
 
         Raises LoopBlocked, and does not run the coroutine, on the client's own loop thread.
@@ -229,7 +226,7 @@ class _LoopLink(process.Local):
             raise
         return call.result()
 
-    def complete(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+    def complete[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine like `run`. If this thread cannot wait for it, let it continue, and raise OutcomeUnknown."""
         if self._thread is None or not self._thread.current or self._closed:
             return self.run(coroutine)
@@ -410,7 +407,7 @@ class _StandbyLink(_LoopLink):
 
     _thread_name = STANDBY_THREAD_NAME
 
-    def run(self, coroutine: Coroutine[Any, Any, Result], *, is_short: bool = False) -> Result:
+    def run[Result](self, coroutine: Coroutine[Any, Any, Result], *, is_short: bool = False) -> Result:
         blocked = _main_loop_here()
         if blocked is None:
             return super().run(coroutine, is_short=is_short)
@@ -420,7 +417,7 @@ class _StandbyLink(_LoopLink):
         self._withdraw(call, is_submitted=True)
         raise OutcomeUnknown(f"{_ON_LOOP} any longer; the call was cancelled")
 
-    def complete(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+    def complete[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         blocked = _main_loop_here()
         if blocked is None:
             return super().complete(coroutine)
@@ -429,7 +426,7 @@ class _StandbyLink(_LoopLink):
             return call.result()
         raise self._detach(call)
 
-    def _run_briefly(
+    def _run_briefly[Result](
         self, coroutine: Coroutine[Any, Any, Result], blocked: LoopThread
     ) -> tuple[BlockingCall[Result], bool]:
         """Submit a call, and wait for as long as the blocked loop can afford. Return it, and whether it has ended."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from ostraka._aio.queue.typed_jobs import BaseTypedJob
 from ostraka._aio.transactional import check_not_generator, is_interruption
@@ -19,8 +19,6 @@ from ostraka._protocol.values import KeyValue
 from ostraka._util.public import public
 
 __all__ = ["Transaction"]
-
-Result = TypeVar("Result")
 
 
 @public("ostraka")
@@ -110,7 +108,7 @@ class Transaction(TransactionMethods):
             self._inner._discard()
 
 
-def transact(portal: Portal, attempts: Attempts, function: Callable[[Transaction], Result]) -> Result:
+def transact[Result](portal: Portal, attempts: Attempts, function: Callable[[Transaction], Result]) -> Result:
     """Run `function` in the calling thread until its transaction commits, retrying after conflicts."""
     check_not_generator(function)
     try:

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 from ostraka._blocking.loop_thread import LoopBlocked, Portal, is_loop_thread
 
-Result = TypeVar("Result")
-Inner = TypeVar("Inner")
 
-
-class Wrapper(Generic[Inner]):
+class Wrapper[Inner]:
     """Wraps an asyncio object, and blocks the calling thread while its methods run."""
 
     def __init__(self, portal: Portal, inner: Inner) -> None:
@@ -27,7 +24,7 @@ class Wrapper(Generic[Inner]):
         """Return the object that serves the calls of the current thread."""
         return self
 
-    def _call(self, start: Callable[[Inner], Coroutine[Any, Any, Result]], *, is_short: bool = False) -> Result:
+    def _call[Result](self, start: Callable[[Inner], Coroutine[Any, Any, Result]], *, is_short: bool = False) -> Result:
         """Run the coroutine that `start` creates from the asyncio object. `is_short` is explained in `Portal`."""
         try:
             return self._portal.run(start(self._inner), is_short=is_short)
@@ -48,7 +45,7 @@ class Wrapper(Generic[Inner]):
         self._portal.start(call())
 
 
-class Once(Generic[Result]):
+class Once[Result]:
     """Releases a lock or lease exactly once, even if an interrupted thread submits the release a second time."""
 
     def __init__(self, release: Callable[..., Coroutine[Any, Any, Result]], *arguments: object) -> None:

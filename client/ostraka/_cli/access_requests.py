@@ -7,7 +7,7 @@ token in `access.admin_token_file`, which only one node may accept.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, TypedDict, TypeVar
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from ostraka._aio.access import Access
     from ostraka.aio import Client
 
-Result = TypeVar("Result")
-Named = TypeVar("Named", User, Role)
 
 EXIT_CODES = """\b
 Exit codes:
@@ -56,7 +54,7 @@ def keys_of(key: str | None, range_end: str | None, prefix: str | None) -> Keys:
     return Keys(key=optional_bytes(key), end=optional_bytes(range_end), prefix=optional_bytes(prefix))
 
 
-def request(session: Session, call: Callable[[Access], Awaitable[Result]]) -> Result:
+def request[Result](session: Session, call: Callable[[Access], Awaitable[Result]]) -> Result:
     """Run a method of `client.access`. An argument that it rejects becomes a UsageError."""
 
     async def work(client: Client) -> Result:
@@ -68,7 +66,7 @@ def request(session: Session, call: Callable[[Access], Awaitable[Result]]) -> Re
     return session.run(work)
 
 
-def named(found: Iterable[Named], kind: str, name: str) -> Named:
+def named[Named: (User, Role)](found: Iterable[Named], kind: str, name: str) -> Named:
     """Return the user or role with this name. Raises Failure."""
     for entry in found:
         if entry.name == name:

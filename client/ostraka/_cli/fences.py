@@ -19,7 +19,7 @@ from ostraka._util.parsing.numbers import UINT64_LIMIT
 
 VARIABLE: Final = "OSTRAKA_FENCES"
 
-Fences = list[tuple[bytes, int]] | None
+type Fences = list[tuple[bytes, int]] | None
 """The lock names and fencing tokens that a write is conditional on."""
 
 _NO_FENCE: Final = "ostraka.no_fence"

@@ -13,9 +13,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from types import FrameType
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -40,7 +37,7 @@ def interrupted_once() -> Iterator[None]:
             signal.signal(signal.SIGINT, previous)
 
 
-async def in_daemon_thread(work: Callable[[], T]) -> T:
+async def in_daemon_thread[T](work: Callable[[], T]) -> T:
     """Run `work` in a daemon thread, so that the process can exit even if `work` is blocked on an open pipe."""
     done: Future[T] = Future()
     # A running future cannot be cancelled, so the thread can still set its result if the caller is cancelled.

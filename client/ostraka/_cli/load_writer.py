@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container, Seque
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from ostraka._cli.fences import Fences
 from ostraka._cli.formats.reader import Record
@@ -51,8 +51,6 @@ BATCH_BYTES = 1 << 18
 
 ATTEMPTS = 10  # Attempts per request. Each attempt can take up to the timeout.
 BACKOFF = Backoff(0.2, 1.5)
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +254,7 @@ class _Store:
                 return await put(lease=record.lease)
         return await put(ttl=_ttl_of(record))
 
-    async def _retried(self, request: Callable[[Record], Awaitable[Result]], record: Record) -> Result:
+    async def _retried[Result](self, request: Callable[[Record], Awaitable[Result]], record: Record) -> Result:
         """Send a request up to `ATTEMPTS` times. The error that ends the attempts gets the location of `record`."""
         retry = Retry(self._clock, BACKOFF)
         attempts_left = ATTEMPTS

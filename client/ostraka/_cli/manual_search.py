@@ -57,7 +57,7 @@ _SUMMARIZED_PAGES: Final = re.compile(r"commands|api-.*")
 _CODE_BLOCK: Final = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 _SENTENCE: Final = re.compile(r"^[A-Z].*", re.MULTILINE)
 
-_Term = frozenset[str]
+type _Term = frozenset[str]
 """The words of the manual that match one word of a query."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from ostraka._protocol.health.reports import NodeStatus, reported_leaders
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
@@ -13,8 +13,6 @@ from ostraka.v1.cluster_pb2 import NodesResponse
 if TYPE_CHECKING:
     from ostraka.aio import Client
     from ostraka.v1.cluster_pb2 import Member, ShardsResponse, StatusResponse
-
-Result = TypeVar("Result")
 
 
 async def request_each(client: Client, members: Iterable[Member], timeout: float | None = None) -> list[NodeStatus]:
@@ -78,7 +76,7 @@ async def request_with_shards(client: Client, *, required: bool = True) -> tuple
     return layout, responses(statuses)
 
 
-async def with_states(client: Client, request: Awaitable[Result]) -> tuple[Result, NodesResponse]:
+async def with_states[Result](client: Client, request: Awaitable[Result]) -> tuple[Result, NodesResponse]:
     """Return the result of another request, and the states of the nodes."""
     return await asyncio.gather(request, request_states(client))
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from typing import IO, TYPE_CHECKING, Any, BinaryIO, TypedDict, TypeVar
+from typing import IO, TYPE_CHECKING, Any, BinaryIO, TypedDict
 
 import click
 
@@ -17,13 +17,12 @@ from ostraka._util.parsing import durations, moments, paths
 if TYPE_CHECKING:
     from ostraka._protocol.position import Position
 
-Command = TypeVar("Command", bound=Callable[..., object])
 
 VALUE_BYTES_MAX = 8 * 1024 * 1024
 """The maximum size of a message to a node. The node's own limit, `limits.value_bytes_max`, is lower."""
 
 
-def stacked(*decorators: Callable[[Any], Any]) -> Callable[[Command], Command]:
+def stacked[Command: Callable[..., object]](*decorators: Callable[[Any], Any]) -> Callable[[Command], Command]:
     """Combine decorators into one, which acts as if they were written above a function in this order."""
 
     def decorate(command: Command) -> Command:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -14,7 +14,7 @@ from ostraka._cli import fences
 from ostraka._cli.exits import Exit
 from ostraka._cli.output.console import write, write_json
 from ostraka._cli.output.printer import Report, write_report
-from ostraka._cli.parameters import Command, PathType, Seconds, as_bad_parameter, as_usage_error
+from ostraka._cli.parameters import PathType, Seconds, as_bad_parameter, as_usage_error
 from ostraka._core.routing.endpoints import (
     LOCAL_ENDPOINTS,
     asks_for_tls,
@@ -28,8 +28,6 @@ from ostraka._util.parsing.addresses import several
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
-
-T = TypeVar("T")
 
 
 class Failure(click.ClickException):
@@ -64,7 +62,7 @@ class Session:
         """Return the client option `token` or `token_file`, if there is one. Raises ValueError."""
         return token_from_env() if self.token_file is None else {"token_file": self.token_file}
 
-    def run(self, work: Callable[[Client], Awaitable[T]], *, reports_outages: bool = False, **options: Any) -> T:
+    def run[T](self, work: Callable[[Client], Awaitable[T]], *, reports_outages: bool = False, **options: Any) -> T:
         """Create a client with `options`, run `work` with it and return the result. SDK errors become Failure.
 
         If `work` reports outages itself, no hint about unreachable nodes is printed.
@@ -152,7 +150,7 @@ _TLS_HELP = {
 }
 
 
-def global_options(command: Command, *, environment: bool = False) -> Command:
+def global_options[Command: Callable[..., object]](command: Command, *, environment: bool = False) -> Command:
     """Add the global options, whose values are stored in the Session.
 
     Both the top-level group and each command that uses a cluster have these options, so they can appear before or after
@@ -210,6 +208,6 @@ def global_options(command: Command, *, environment: bool = False) -> Command:
     )(command)
 
 
-def pass_session(command: Callable[..., T]) -> Callable[..., T]:
+def pass_session[T](command: Callable[..., T]) -> Callable[..., T]:
     """Add the global options to a command, and pass it the Session as its first argument."""
     return global_options(click.pass_obj(command))

@@ -7,19 +7,18 @@ Without an observer, an announcement has no effect.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from ostraka._core.calls.caller import ClusterCaller
 
-Subject = TypeVar("Subject")
-Observer: TypeAlias = Callable[[Any, Callable[[Any], object], "ClusterCaller | None"], None]
+type Observer = Callable[[Any, Callable[[Any], object], ClusterCaller | None], None]
 
 observers: Final[list[Observer]] = []
 """The last of these functions receives the arguments of each call of `announce`."""
 
 
-def announce(subject: Subject, undo: Callable[[Subject], object], caller: ClusterCaller | None = None) -> None:
+def announce[Subject](subject: Subject, undo: Callable[[Subject], object], caller: ClusterCaller | None = None) -> None:
     """Report a change of `subject` that outlasts the current call.
 
     Args:

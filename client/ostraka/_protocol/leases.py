@@ -41,7 +41,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from ostraka._protocol.key_ranges import SMALLEST_KEY
 from ostraka._protocol.scatter import scatter
@@ -61,8 +61,6 @@ from ostraka.v1.lease_pb2 import (
 SEARCHED_MAX: Final = 8
 """A renewal of more leases than this is written to every shard, which costs less than a read per lease and shard."""
 
-LeaseRef = TypeVar("LeaseRef", bound=Hashable)
-
 
 class _CopyTarget(NamedTuple):
     """A lease, and a shard to which it is being copied."""
@@ -73,7 +71,7 @@ class _CopyTarget(NamedTuple):
     """Identifies the layout that the operation uses. The number suffices, because shards are never merged."""
 
 
-Copying = dict[_CopyTarget, "asyncio.Future[bool]"]
+type Copying = dict[_CopyTarget, asyncio.Future[bool]]
 """The running operations that copy a lease to a shard. Each future's result is whether the operation succeeded."""
 
 
@@ -420,7 +418,7 @@ class LeaseProtocol:
 
     # Copying
 
-    async def put(
+    async def put[LeaseRef: Hashable](
         self,
         leased: Sequence[tuple[bytes, LeaseRef]],
         write: Callable[[], Awaitable[Reply]],

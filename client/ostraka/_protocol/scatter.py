@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterable
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from ostraka.errors import OstrakaError, OutcomeUnknown, Permanent, Retryable
 
-Shard = TypeVar("Shard")
-Result = TypeVar("Result")
 
-
-async def scatter(
+async def scatter[Shard, Result](
     step: Callable[[Shard], Awaitable[Result]],
     shards: Callable[[], Iterable[Shard]],
     partly_done: Callable[[list[Result]], str | None] = lambda _: None,

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, Literal, NamedTuple, Protocol, cast
 
 from ostraka._util.json_values import parse_json
 from ostraka._util.public import public
 
-__all__ = ["DeleteResult", "Done", "Event", "KeyValue", "PutResult", "RangeResult", "Read", "Result", "TxnResult"]
-
-Done = TypeVar("Done")
-_Done_co = TypeVar("_Done_co", covariant=True)
+__all__ = ["DeleteResult", "Event", "KeyValue", "PutResult", "RangeResult", "Read", "Result", "TxnResult"]
 
 
-class _Operation(Protocol[_Done_co]):
+class _Operation[Done](Protocol):
     """The protocol of an `ostraka.txn.Operation`, from which type checkers infer the type of the operation's result."""
 
-    def result(self, response: Any) -> _Done_co: ...
+    def result(self, response: Any) -> Done: ...
 
 
 @public("ostraka")
@@ -205,7 +202,7 @@ class TxnResult:
         """Return `succeeded`, so that `if client.txn(...)` tests the compares."""
         return self.succeeded
 
-    def __getitem__(self, operation: _Operation[Done]) -> Done:
+    def __getitem__[Done](self, operation: _Operation[Done]) -> Done:
         """Return the result of `operation`.
 
         Raises KeyError if it is not in the transaction branch that was executed.

@@ -20,7 +20,7 @@ Applications use `ostraka.Client`. This package is internal, and may change in a
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, Generic, Protocol, TypeVar, runtime_checkable
+from typing import Final, Protocol, runtime_checkable
 
 from google.protobuf.message import DecodeError, Message
 
@@ -51,8 +51,6 @@ EXCHANGE: Final = "/ostraka.v1.Exchange/Exchange"
 """The full name of the streaming gRPC method that carries all key-value requests to a node."""
 CONNECT_ATTEMPT_S: Final = 20.0
 """The time limit of one connection attempt, including a name lookup that has to skip unresponsive name servers."""
-
-Response = TypeVar("Response", bound=Message)
 
 
 class TransportError(Exception):
@@ -113,7 +111,7 @@ class Reconnectable(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Method(Generic[Response]):
+class Method[Response: Message]:
     """Describes a unary gRPC method of the nodes, and calls it through a `Transport`."""
 
     path: str

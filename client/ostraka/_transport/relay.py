@@ -26,7 +26,7 @@ OUTPUT: Final = "output"
 REMAINING_BYTES: Final = 8
 """The size of that number."""
 
-Handler = Callable[[str, bytes, float], Awaitable[bytes]]
+type Handler = Callable[[str, bytes, float], Awaitable[bytes]]
 """Takes the name, the body and the timeout of a request, and returns the response. It may raise TransportError."""
 
 _HEADER: Final = Struct("<QdHI")

@@ -15,7 +15,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 _IP_ADDRESS_REMEDY: Final = (
     "it does not list this address as a subject alternative name of type IP, and an address that is listed as a DNS "
@@ -25,8 +25,6 @@ _IP_ADDRESS_REMEDY: Final = (
 _ENCODING_REMEDY: Final = "if the file is in UTF-16 or DER, convert it to PEM in ASCII"
 
 _logger: Final = logging.getLogger("ostraka")
-
-Made = TypeVar("Made")
 
 
 class FileState(NamedTuple):
@@ -41,7 +39,7 @@ class CertificateError(ValueError):
     """A certificate, key or CA file is unreadable or invalid. The message names the file and the reason."""
 
 
-class MadeOfFiles(Generic[Made]):
+class MadeOfFiles[Made]:
     """Caches the object that `make` builds from `files`, and rebuilds it when one of the files changes."""
 
     def __init__(

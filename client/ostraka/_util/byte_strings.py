@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
-Bytes: TypeAlias = bytes | str | bytearray | memoryview
+Bytes = bytes | str | bytearray | memoryview
 """The type of a key or value argument. A str is encoded as UTF-8, and a buffer is copied."""
 
 

@@ -8,16 +8,15 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from ostraka._util.byte_strings import Bytes
 
-Target = TypeVar("Target", bound=Callable[..., Any])
-_Check = Callable[[str, tuple[Any, ...], Mapping[str, Any]], None]
+type _Check = Callable[[str, tuple[Any, ...], Mapping[str, Any]], None]
 """Takes the name of a method or class, its positional arguments without `self`, and its keyword arguments."""
 
 
-def _checked_by(check: _Check) -> Callable[[Target], Target]:
+def _checked_by[Target: Callable[..., Any]](check: _Check) -> Callable[[Target], Target]:
     """Return a decorator that runs `check` before each call of a method, or of the constructor of a class."""
 
     def decorate(target: Target) -> Target:

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Final, ForwardRef, TypeVar
-
-Class = TypeVar("Class", bound=type)
+from typing import Final, ForwardRef
 
 _DEFINING_MODULES: Final[dict[type, str]] = {}
 
 
-def public(module: str) -> Callable[[Class], Class]:
+def public[Class: type](module: str) -> Callable[[Class], Class]:
     """Return a decorator after which `repr`, `help` and pickles name a class as a member of `module`."""
 
     def decorate(kind: Class) -> Class:

@@ -13,10 +13,7 @@ import _signal  # type: ignore[import-not-found]
 import _thread
 import os
 from collections.abc import Callable
-from typing import Final, ParamSpec, TypeVar
-
-Parameters = ParamSpec("Parameters")
-Result = TypeVar("Result")
+from typing import Final
 
 # The signals of faults and of profilers concern the thread that causes them, so they are not among these.
 _NAMES: Final = "SIGHUP SIGINT SIGQUIT SIGTERM SIGUSR1 SIGUSR2 SIGALRM SIGCHLD SIGCONT SIGTSTP SIGWINCH SIGIO SIGURG"
@@ -29,7 +26,7 @@ _blocked: Final[dict[int, frozenset[int]]] = {}
 """The signals that each of the SDK's threads blocks although the application does not, by the thread's native id."""
 
 
-def blocking(function: Callable[Parameters, object]) -> Callable[Parameters, object]:
+def blocking[**Parameters](function: Callable[Parameters, object]) -> Callable[Parameters, object]:
     """Wrap the main function of a new thread, so that the thread blocks the signals. Call this in its parent thread.
 
     The parent's own mask is never changed, because an interrupt could keep it from being restored.
@@ -53,7 +50,7 @@ def blocking(function: Callable[Parameters, object]) -> Callable[Parameters, obj
     return run
 
 
-def call_unblocked(function: Callable[..., Result], *arguments: object) -> Result:
+def call_unblocked[Result](function: Callable[..., Result], *arguments: object) -> Result:
     """Call a function of the application on any thread, with the application's signal mask."""
     blocked = _blocked.get(_thread.get_native_id())
     if blocked is None or _change_mask is None:

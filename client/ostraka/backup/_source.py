@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -58,10 +58,8 @@ READ_REPLICA: Final = Method("/ostraka.v1.Backup/ReadReplica", pb.ReadReplicaRes
 READ_REPLICA_STORAGE: Final = Method("/ostraka.v1.Backup/ReadReplicaStorage", pb.ReadReplicaStorageResponse)
 READ_REPLICA_LEASES: Final = Method("/ostraka.v1.Backup/ReadReplicaLeases", pb.ExportLeasesResponse)
 
-LeaseFields = tuple[int, int, int, bool, str]
+type LeaseFields = tuple[int, int, int, bool, str]
 """A lease's id, its TTL and remaining time in milliseconds, whether it is the TTL of a key, and its owner."""
-
-Response = TypeVar("Response", bound=Message)
 
 
 class SourceShard(NamedTuple):
@@ -236,7 +234,9 @@ async def _describe_cluster(client: Client, request: pb.DescribeClusterRequest) 
     return await core_of(client).call(DESCRIBE_CLUSTER, request)
 
 
-async def _call_node(client: Client, endpoint: str, method: Method[Response], request: Message) -> Response:
+async def _call_node[Response: Message](
+    client: Client, endpoint: str, method: Method[Response], request: Message
+) -> Response:
     core = core_of(client)
     return await core.caller.call_node(checked(endpoint), method, request, timeout=core.timeout)
 

@@ -53,7 +53,7 @@ _LEASED_ROWS_OF_UPDATE: Final = """SELECT key, lease FROM staged WHERE lease IS 
     AND kv.key NOT IN (SELECT key FROM staged)"""
 """The rows of a new cut whose leases may be unlisted. The join starts from the leases, so it visits no other keys."""
 
-Confirm = Callable[[int], Confirmation]
+type Confirm = Callable[[int], Confirmation]
 """Compares the row hash of a cut with the replicas. It may raise an error, which prevents the commit."""
 
 

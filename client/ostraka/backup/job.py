@@ -7,7 +7,7 @@ import os
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from ostraka._core.state.base import core_of
 from ostraka._core.state.core import Core
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 __all__ = ["BackupRejected", "EstimatedExpiries", "Observer", "Result"]
 
-T = TypeVar("T")
 
 RETRY_LIMIT_S: Final = 60.0
 """The time for which a backup that has started retries a step, while the cluster is unavailable or the file is busy.
@@ -91,11 +90,11 @@ class Observer:
 class RunBlocking(Protocol):
     """Runs a file operation that may take seconds. Simulations, which have no threads, call it directly."""
 
-    async def __call__(self, operation: Callable[[], T]) -> T:
+    async def __call__[T](self, operation: Callable[[], T]) -> T:
         """Return the result of `operation`. Even if the call is cancelled, it must not end before the operation."""
 
 
-async def in_thread(operation: Callable[[], T]) -> T:
+async def in_thread[T](operation: Callable[[], T]) -> T:
     """Run `operation` in a thread. A cancellation waits for it, so that the caller can then close the file safely."""
     running = asyncio.get_running_loop().run_in_executor(None, operation)
     try:
@@ -121,7 +120,7 @@ class Job:
         """The core of the client."""
         return core_of(self.client)
 
-    async def retry(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def retry[T](self, step: Callable[[], Awaitable[T]]) -> T:
         """Repeat `step` while the cluster is unavailable or the file is busy, for at most `retry_limit_s` seconds."""
         retry = Retry(self.core.clock, BACKOFF, limit_s=self.retry_limit_s)
         while True:
@@ -136,7 +135,7 @@ class Job:
                     self.observer.resumed()
                 return result
 
-    async def access_file(self, operation: Callable[[], T]) -> T:
+    async def access_file[T](self, operation: Callable[[], T]) -> T:
         """Run a slow file operation without stalling the hold's renewals, and repeat it while the file is busy.
 
         A cancellation waits for the operation, so an interrupted command may have added a complete cut.

@@ -46,7 +46,7 @@ class Page(NamedTuple):
     rows: list[tuple[Value, ...]]
 
 
-def query(backup: BackupReader, sql: str, parameters: Mapping[str, str] | None = None) -> Generator[Page, None, None]:
+def query(backup: BackupReader, sql: str, parameters: Mapping[str, str] | None = None) -> Generator[Page]:
     """Run one statement with named `parameters`, and yield its result in at least one page. Raises InvalidQuery.
 
     No cut can be appended while the statement runs. It ends before the last page is yielded.

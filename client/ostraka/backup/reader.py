@@ -351,8 +351,7 @@ class BackupReader:
         found = connection.execute("SELECT checksum FROM cuts WHERE cut = ?", (number - 1,)).fetchall()
         if not found:
             raise BackupDamaged.because(self.name, f"cut {number - 1} is missing")
-        checksum: str
-        (checksum,) = found[0]
+        checksum: str = found[0][0]
         return checksum
 
     def _read_confirmation(self, connection: sqlite3.Connection, number: int, cut_checksum: str) -> Confirmation:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from enum import Enum
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from ostraka._util.public import public
 
@@ -60,10 +60,7 @@ class Recorded:
             )
 
 
-Record = TypeVar("Record", bound=Recorded)
-
-
-class OpenCall(Generic[Record]):
+class OpenCall[Record: Recorded]:
     """A context manager that records one call to a store. The `with` block makes the call and reports its outcome.
 
     If an exception or a cancellation ends the body before an outcome is reported, the outcome stays unknown and the

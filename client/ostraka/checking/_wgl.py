@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from ostraka.checking._timeline import Timeline
 
@@ -27,12 +27,7 @@ class Timed(Protocol):
     def before(self) -> float: ...
 
 
-Op = TypeVar("Op", bound=Timed)
-OpIn = TypeVar("OpIn", bound=Timed, contravariant=True)
-State = TypeVar("State")
-
-
-class Model(Protocol[OpIn, State]):
+class Model[OpIn: Timed, State](Protocol):
     """The sequential specification that linearizability is checked against.
 
     Its states must be hashable and must not be None.
@@ -51,7 +46,7 @@ class Model(Protocol[OpIn, State]):
 
 
 @dataclass(frozen=True, slots=True)
-class Search(Generic[Op, State]):
+class Search[Op: Timed, State]:
     """The result of a linearizability search.
 
     `order` is a valid linearization unless `exhausted_budget` or `culprit` is set.
@@ -72,7 +67,7 @@ class Search(Generic[Op, State]):
     """The state of the sequential model after the operations in `order` have been applied."""
 
 
-def search(model: Model[Op, State], operations: Iterable[Op], max_steps: int) -> Search[Op, State]:
+def search[Op: Timed, State](model: Model[Op, State], operations: Iterable[Op], max_steps: int) -> Search[Op, State]:
     """Search for a linearization of `operations` under `model`, trying at most `max_steps` configurations.
 
     Every operation must satisfy `call <= before`.
@@ -90,7 +85,7 @@ class _Progress(NamedTuple):
     length: int
 
 
-class _Placement(NamedTuple, Generic[State]):
+class _Placement[State](NamedTuple):
     """One operation of a partial linearization, with everything that is needed to backtrack from it."""
 
     operation: int
@@ -99,7 +94,7 @@ class _Placement(NamedTuple, Generic[State]):
     """The other operations that could take this place, each with its resulting state."""
 
 
-class _Searcher(Generic[Op, State]):
+class _Searcher[Op: Timed, State]:
     """A depth-first search for a linearization.
 
     *Required* operations must take effect, and *optional* ones may never have taken effect. The required ones are

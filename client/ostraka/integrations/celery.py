@@ -53,7 +53,7 @@ _ABSENT: Final = "absent"
 _CLEANUP: Final = "celery.backend_cleanup"
 """The task that Celery adds to the schedule of any application."""
 
-_Fence = tuple[Any, int]
+type _Fence = tuple[Any, int]
 """The name of the lock, and the fencing token of one acquisition."""
 
 

@@ -17,7 +17,7 @@ import uuid
 from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime
 from enum import Enum, auto
-from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Final, NamedTuple, cast
 from urllib.parse import parse_qs, quote
 
 import limits.aio.storage as asynchronous
@@ -30,10 +30,6 @@ from ostraka.txn import Compare, Get, Increment, Put, Range, Txn, absent, create
 
 __all__ = ["AsyncStorage", "Storage"]
 
-_Parameters = ParamSpec("_Parameters")
-_Result = TypeVar("_Result")
-_Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
-_AnyClient = TypeVar("_AnyClient", Client, aio.Client)
 
 _PREFIX: Final = "rate-limits/"
 _TIMEOUT_S: Final = 1.0
@@ -51,7 +47,7 @@ _TALLY_EXTRA_S: Final = 10
 """How much longer than a hit a moving window's tally lives, so that slow callers rarely see it replaced."""
 
 
-def _guarded(method: _Method) -> _Method:
+def _guarded[Method: Callable[..., Coroutine[Any, Any, Any]]](method: Method) -> Method:
     """Make a method for one limit fail immediately during an outage."""
 
     @functools.wraps(method)
@@ -59,7 +55,7 @@ def _guarded(method: _Method) -> _Method:
         with self._breaker.guard(self._base(key)):
             return await method(self, key, *args, **kwargs)
 
-    return cast(_Method, call)
+    return cast(Method, call)
 
 
 class _Outcome(Enum):
@@ -303,7 +299,7 @@ def _unix_time() -> float:
     return datetime.now(UTC).timestamp()
 
 
-def _connect(kind: type[_AnyClient], uri: str, options: dict[str, Any]) -> _AnyClient:
+def _connect[AnyClient: (Client, aio.Client)](kind: type[AnyClient], uri: str, options: dict[str, Any]) -> AnyClient:
     """Create a client from a storage URI, or from the environment if the URI is only a scheme."""
     url = uri.removeprefix("async+")
     _, _, query = url.partition("?")
@@ -348,17 +344,17 @@ class _NeverSuspending:
         return call
 
 
-def _blocking(
-    method: Callable[Concatenate[_Windows, _Parameters], Coroutine[Any, Any, _Result]],
-) -> Callable[Concatenate[Storage, _Parameters], _Result]:
+def _blocking[**Parameters, Result](
+    method: Callable[Concatenate[_Windows, Parameters], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[Storage, Parameters], Result]:
     """Turn a coroutine of `_Windows` into a method of `Storage`. With `_NeverSuspending`, it needs no event loop."""
 
     @functools.wraps(method)
-    def call(self: Storage, /, *args: _Parameters.args, **kwargs: _Parameters.kwargs) -> _Result:
+    def call(self: Storage, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
         try:
             method(self._windows, *args, **kwargs).send(None)
         except StopIteration as finished:
-            return cast(_Result, finished.value)
+            return cast(Result, finished.value)
         raise AssertionError(f"{method.__name__} waited for something other than the client")
 
     return call

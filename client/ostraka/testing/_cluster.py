@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from threading import Event
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self
 
 from ostraka import aio
 from ostraka._blocking.client import Client
@@ -44,7 +44,6 @@ from ostraka.v1.cluster_pb2 import Shard, StatusResponse
 
 __all__ = ["Cluster", "Holdable"]
 
-Result = TypeVar("Result")
 Holdable = Fence | Leased | ReadWriteLock | aio.ReadWriteLock | int
 
 NODES_MAX: Final = 9
@@ -545,7 +544,7 @@ class Cluster:
 
     # -- waiting
 
-    def _wait(self, failure: str, attempt: Callable[[], Result]) -> Result:
+    def _wait[Result](self, failure: str, attempt: Callable[[], Result]) -> Result:
         """Repeat `attempt` until it returns. Raise ClusterError with the logs when it cannot succeed in time."""
         deadline = self._clock.now() + self._timeout
         while True:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from ostraka import aio
 from ostraka._aio.queue.worker import Handler, check_has_run, routes_of
@@ -20,15 +20,13 @@ from ostraka.errors import QueueEmpty, WaitCancelled
 
 __all__ = ["run_jobs"]
 
-Value = TypeVar("Value")
-
 
 @overload
 def run_jobs(queue: Queue, handler: Callable[[Job], object]) -> int: ...
 
 
 @overload
-def run_jobs(queue: TypedQueue[Value], handler: Callable[[TypedJob[Value]], object]) -> int: ...
+def run_jobs[Value](queue: TypedQueue[Value], handler: Callable[[TypedJob[Value]], object]) -> int: ...
 
 
 @overload
@@ -36,7 +34,7 @@ def run_jobs(queue: aio.Queue, handler: Callable[[aio.Job], object]) -> Coroutin
 
 
 @overload
-def run_jobs(
+def run_jobs[Value](
     queue: aio.TypedQueue[Value], handler: Callable[[aio.TypedJob[Value]], object]
 ) -> Coroutine[Any, Any, int]: ...
 

@@ -17,7 +17,7 @@ from ostraka.testing._errors import ClusterError
 
 __all__ = ["Node", "State"]
 
-State = Literal["running", "paused", "killed", "crashed"]
+type State = Literal["running", "paused", "killed", "crashed"]
 
 LOG_LINES = 30
 

@@ -32,7 +32,7 @@ from ostraka._transport.credentials import TokenSource, token_source
 _CREDENTIALS: Final = ("OSTRAKA_CA", "OSTRAKA_CERT", "OSTRAKA_KEY", "OSTRAKA_TOKEN", "OSTRAKA_TOKEN_FILE")
 
 
-Reopen = Callable[[], None]
+type Reopen = Callable[[], None]
 """Reopens the redirected clients that the application has closed, for example at its shutdown."""
 
 _session_cores: Final = weakref.WeakSet[Core]()

@@ -48,10 +48,10 @@ ETCD_BYTES_MAX: Final = POLICY_BYTES_MAX * 7 // 8
 
 _MALFORMED_BACKUP: Final = "the access policy in the backup is incomplete or malformed: use another backup"
 
-Edit = Callable[[Draft], None]
+type Edit = Callable[[Draft], None]
 """Changes a draft, or raises ChangeError. It runs in a worker thread."""
 
-Check = Callable[[Policy, Policy, int], None]
+type Check = Callable[[Policy, Policy, int], None]
 """Raises ChangeError if the new policy must not replace the old one. It gets both, and the Unix time in ms."""
 
 log = logging.getLogger("ostraka.access")

@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 from zlib import crc32
 
 from ostraka.v1.access_pb2 import User
@@ -20,8 +20,6 @@ from ostraka_server.access.changes import Draft
 from ostraka_server.access.policy import Policy, Role
 from ostraka_server.access.rights import Grant
 from ostraka_server.wire.policy_pb2 import EtcdRole, PolicyHead, PolicyPage
-
-Value = TypeVar("Value")
 
 PREFIX: Final = b"settings/access/"
 HEAD_KEY: Final = PREFIX + b"head"
@@ -202,7 +200,7 @@ class StoredPolicy:
         return Role(name, grants)
 
 
-def _differences(old: Mapping[str, Value], new: Mapping[str, Value]) -> dict[str, Value | None]:
+def _differences[Value](old: Mapping[str, Value], new: Mapping[str, Value]) -> dict[str, Value | None]:
     """Return the new value of each name whose value differs. None stands for a removed name."""
     return {name: new.get(name) for name in {**old, **new} if old.get(name) != new.get(name)}
 

@@ -93,7 +93,7 @@ METHODS: Mapping[str, Audience] = {
 ETCD_METHODS = frozenset(path for path in METHODS if path.startswith(("/etcdserverpb.", "/v3")))
 """The RPCs of etcd's API. Only they accept login tokens, and give a meaning to etcd's role `root`."""
 
-Rule = Callable[[CommandSpec[Any], Any], Iterable[Need | None]]
+type Rule = Callable[[CommandSpec[Any], Any], Iterable[Need | None]]
 """Yields what a request needs. None stands for something that no client may do."""
 
 

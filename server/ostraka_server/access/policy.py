@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from hmac import compare_digest
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from ostraka._protocol.tokens import ID_BYTES
 from ostraka.v1.access_pb2 import ACCESS_OFF, AccessMode, Token, User
@@ -18,9 +18,6 @@ LOCAL_ADMIN: Final = "(admin token file)"
 
 ETCD_ROOT: Final = "root"
 """The name of the user and of the role that have a special meaning in etcd."""
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 
 class Role(NamedTuple):
@@ -157,7 +154,7 @@ def _certificate_owners(users: Iterable[User]) -> dict[str, str]:
     return {name: user.name for user in users for name in user.certificates}
 
 
-def _replaced(items: Mapping[Key, Value], changes: Mapping[Key, Value | None]) -> dict[Key, Value]:
+def _replaced[Key, Value](items: Mapping[Key, Value], changes: Mapping[Key, Value | None]) -> dict[Key, Value]:
     result = dict(items)
     for key, value in changes.items():
         if value is None:

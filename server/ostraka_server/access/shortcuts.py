@@ -11,7 +11,7 @@ from ostraka_server.access.rights import Rights
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import GET, GETS, PUT, PUTS
 
-Shortcut = Callable[[Any], bool]
+type Shortcut = Callable[[Any], bool]
 """Returns True only if the user has everything that `permissions.needs_of` yields for the request."""
 
 

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 from math import ceil, inf
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ostraka._util.clock import Clock, Timer
 from ostraka._util.waiting import within
@@ -32,8 +32,6 @@ from ostraka_server.tls.certificates import replica_port_problem
 from ostraka_server.wire.membership_pb2 import Notice
 from ostraka_server.wire.policy_pb2 import PolicyHead
 from ostraka_server.wire.replica_pb2 import AccessState, Hello, Report
-
-Result = TypeVar("Result")
 
 CHECK_INTERVAL_S = 1.0
 """How often a node looks for a newer version in its replica. A report usually announces it sooner."""
@@ -171,7 +169,7 @@ class PolicySource:
         for runner in self._runners.values():
             runner.close()
 
-    async def in_thread(self, work: Callable[[], Result], thread: str = "access") -> Result:
+    async def in_thread[Result](self, work: Callable[[], Result], thread: str = "access") -> Result:
         """Run work that may take long outside the event loop. The thread is started on first use."""
         if thread not in self._runners:
             self._runners[thread] = self._storage.runner(thread)

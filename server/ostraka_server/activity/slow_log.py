@@ -21,7 +21,7 @@ LINES_MAX = 30
 CLIENT_LINES_MAX = 10
 """The number of lines in each window: in total, and for one user on one host."""
 
-Period = tuple[float, float]
+type Period = tuple[float, float]
 """A start and an end on the node's clock."""
 
 log = logging.getLogger("ostraka.requests")

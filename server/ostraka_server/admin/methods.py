@@ -20,10 +20,10 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse
 
-Handler = Callable[[AdminRpc[Any]], Any]
+type Handler = Callable[[AdminRpc[Any]], Any]
 """Returns the response without a header, or an awaitable of it. Raises RequestFailed."""
 
-Route = Callable[[AdminRpc[Any]], int | None]
+type Route = Callable[[AdminRpc[Any]], int | None]
 """Returns the group whose leader must run the handler, or None if this node runs it.
 
 It runs on each node that receives the request, so it also does what must precede forwarding. Raises RequestFailed.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ostraka._util.clock import Clock
 from ostraka_server.access.audit import AuditLog
@@ -25,8 +25,6 @@ from ostraka_server.recovery.recovery import Recovery
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.serving import Serving
 from ostraka_server.status.top import ClusterTop
-
-Request = TypeVar("Request")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +57,7 @@ class Parts:
 
 
 @dataclass(frozen=True, slots=True)
-class AdminRpc(Generic[Request]):
+class AdminRpc[Request]:
     """One administrative RPC. Each property raises RequestFailed if the node is not in a state to provide it."""
 
     request: Request

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from math import inf
 from operator import itemgetter
-from typing import Generic, TypeVar
 
 from ostraka._util.clock import Clock, Timer
 from ostraka_server.calls.call import Call
@@ -23,10 +22,8 @@ RESOLUTION_S = 0.025
 RESOLUTION_PER_CALL_S = 0.000_01
 """A long queue is scanned less often, so that scanning takes about 1 % of the CPU time however many calls wait."""
 
-V = TypeVar("V")
 
-
-class DeadlineQueue(Generic[V]):
+class DeadlineQueue[V]:
     """Holds waiting calls in arrival order, each with an arbitrary value, and times them out at their deadlines.
 
     The component that owns the queue removes a call when it can continue. Nearly all calls finish long before their

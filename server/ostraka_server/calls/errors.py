@@ -7,7 +7,6 @@ An error says that the request was definitely not applied, unless its function s
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from ostraka._protocol.releases import RELEASES, release_of_level
 from ostraka.v1.common_pb2 import Reason
@@ -37,9 +36,6 @@ _REJECTIONS = {
 """Maps the state machine's error reasons, which are stored in sessions and state digests, to each `Condition`."""
 
 
-Result = TypeVar("Result")
-
-
 class RequestFailed(Exception):
     """An expected failure of a request, or of one of its steps. `reply` is the error for the client."""
 
@@ -48,7 +44,7 @@ class RequestFailed(Exception):
         self.reply = reply
 
 
-async def as_reply(work: Awaitable[Result]) -> Result | Reply:
+async def as_reply[Result](work: Awaitable[Result]) -> Result | Reply:
     """Return the result of `work`, or its error if it raises RequestFailed. This is for callers that keep errors."""
     try:
         return await work
@@ -159,7 +155,7 @@ def cancelled() -> Reply:
 # Feature levels
 
 
-LevelRejection = Callable[[str, int], Reply]
+type LevelRejection = Callable[[str, int], Reply]
 """Builds the error for a feature whose level a group lacks, from the feature's description and that level.
 
 Unlike `needs_upgrade`, it takes into account whether the group is about to reach the level.

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
-from ostraka._transport import SHARDS, Response, Transport, TransportError
+from ostraka._transport import SHARDS, Transport, TransportError
 from ostraka._transport.identity import OneCluster
 from ostraka._util.clock import Clock, interruptible
 from ostraka.errors import Status, to_wire
@@ -40,7 +40,7 @@ class Forwarder:
         replica = self._local.groups.get(group)
         return replica is not None and replica.leads
 
-    async def forward(
+    async def forward[Response: Message](
         self, path: str, response_type: type[Response], group: int, request: Any, timeout_s: float
     ) -> Response:
         """Send an RPC to the leader of a group, at most once. Raises RequestFailed.

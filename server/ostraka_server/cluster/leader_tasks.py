@@ -8,7 +8,7 @@ from typing import Any
 
 from ostraka_server.shard.group import Group
 
-Task = Callable[[], Coroutine[Any, Any, None]]
+type Task = Callable[[], Coroutine[Any, Any, None]]
 """A coroutine function that runs until it is cancelled."""
 
 

@@ -21,7 +21,7 @@ COUNTED_KEYS_MAX: Final = 16_384
 COUNT_STEP_ROWS: Final = 256
 """The work of one step of a count, in rows of a `ScanBudget`."""
 
-Search = Generator[None, None, bytes | None]
+type Search = Generator[None, None, bytes | None]
 """Yields after each short step, and returns a key. The group's machine and store may be replaced between steps."""
 
 

@@ -37,7 +37,7 @@ SEARCH_SLICE_STEPS: Final = 32
 UNFLUSHED_SHARE: Final = 0.125
 """The search for the middle key begins with a flush if the unflushed changes exceed this share of the store's size."""
 
-Check = Callable[[HostedGroup, bytes | None], None]
+type Check = Callable[[HostedGroup, bytes | None], None]
 """Raises RequestFailed if something prevents a split at the key, or any split if the key is None."""
 
 

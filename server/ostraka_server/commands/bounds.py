@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from typing import Generic, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 FROM_KEY_ON = b"\0"
 """The `range_end` that selects every key from the start key on."""
@@ -49,7 +47,7 @@ def prefix_within(prefix: bytes, start: bytes, end: bytes | None) -> Bounds | No
     return Bounds(start, end) if end is None or start < end else None
 
 
-class PrefixMap(Generic[T]):
+class PrefixMap[T]:
     """Finds the values of all prefixes that a key has, with one binary search."""
 
     def __init__(self, pairs: Iterable[tuple[bytes, T]]) -> None:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from ostraka.v1.kv_pb2 import Operation
 from ostraka_server.commands.bounds import FROM_KEY_ON, key_bounds
 
-M = TypeVar("M", bound=Any)
 
-
-def clipped(request: M, start: bytes, end: bytes) -> M | None:
+def clipped[M: Any](request: M, start: bytes, end: bytes) -> M | None:
     """Return the request restricted to [start, end), or None if it has no keys there.
 
     An `end` of b"" means unbounded.

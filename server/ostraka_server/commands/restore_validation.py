@@ -71,12 +71,12 @@ def _check_rows(request: pb.RestoreImportRequest) -> Rejected | None:
     if not keys:
         return None
 
-    are_ascending = all(map(lt, keys, keys[1:]))
+    are_ascending = all(map(lt, keys, keys[1:], strict=False))
     if not keys[0] or not are_ascending:
         return invalid("the keys of the rows must not be empty, and must be in strictly ascending order")
 
     are_in_range = min(*created, *versions) > 0 and max(*modified, *versions) < RESTORED_REVISION_LIMIT
-    are_created_first = all(map(le, created, modified))
+    are_created_first = all(map(le, created, modified, strict=False))
     if not are_in_range or not are_created_first:
         return invalid(
             "revisions and versions must be from 1 to 2^62 - 1, and no row may be modified before its creation"

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto
-from typing import Generic, TypeVar
 
 from google.protobuf.message import Message
 
@@ -19,8 +18,6 @@ from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.spans import Span, bounds_of, written_keys_of
 from ostraka_server.commands.validation import INTERNAL, Limits
 from ostraka_server.levels import Level
-
-R = TypeVar("R", bound=Message)
 
 
 class Routing(Enum):
@@ -80,7 +77,7 @@ def adds_nothing(request: object) -> Iterable[Growth]:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class CommandSpec(Generic[R]):
+class CommandSpec[R: Message]:
     """Describes one kind of command, such as put or txn: how to validate it, route it and count it in the metrics.
 
     Instances are compared by identity, as in `call.spec is STAGE`. Their functions take the request inside a `Command`.

@@ -40,7 +40,7 @@ from ostraka_server.commands.spec import CommandSpec, CrossShard, Routing, adds_
 from ostraka_server.commands.validation import KEYS_TOGETHER_MAX, Limits, invalid
 from ostraka_server.levels import Level
 
-Request = tuple[CommandSpec[Any], Any]
+type Request = tuple[CommandSpec[Any], Any]
 """A pair of a `CommandSpec`, which describes a kind of command, and a protobuf request of that kind."""
 
 

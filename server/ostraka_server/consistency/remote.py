@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from google.protobuf.message import Message
 
-from ostraka._transport import COMPARE_RANGE, HASH_RANGE, SCRUB_REPLICA, Method, Response, Transport, TransportError
+from ostraka._transport import COMPARE_RANGE, HASH_RANGE, SCRUB_REPLICA, Method, Transport, TransportError
 from ostraka.errors import Status
 from ostraka.v1.check_pb2 import (
     CompareRangeRequest,
@@ -89,7 +89,9 @@ class Nodes:
             raise unavailable(f"no leader of {shard_name(shard)} is known")
         return descriptor.leader
 
-    async def _call(self, node: str, method: Method[Response], request: Message, timeout_s: float) -> Response:
+    async def _call[Response: Message](
+        self, node: str, method: Method[Response], request: Message, timeout_s: float
+    ) -> Response:
         record = self._roster.directory.named(node)
         address = self._roster.client_addresses.get(node)
         if record is None or not address:

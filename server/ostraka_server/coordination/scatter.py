@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice, pairwise
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from ostraka._util.background import Background
 from ostraka._util.clock import Clock
@@ -43,8 +43,6 @@ RETRY_BACKOFF: Final = Backoff(0.05)
 READ_AHEAD_MAX: Final = 32
 """The maximum number of parts that a listing requests before it knows whether its page has room for their results."""
 
-T = TypeVar("T")
-
 
 class Slice(NamedTuple):
     """The keys [start, end) of one shard. An `end` of b"" means unbounded."""
@@ -67,7 +65,7 @@ def split(shards: Iterable[Shard], start: bytes = b"", end: bytes = b"", cuts: S
     return slices
 
 
-async def fan_out(requests: Iterable[Awaitable[T]]) -> Sequence[T]:
+async def fan_out[T](requests: Iterable[Awaitable[T]]) -> Sequence[T]:
     """Run the requests concurrently and return their results in order. Cancelling the caller cancels all of them."""
     pending = list(requests)
     return [await pending[0]] if len(pending) == 1 else await asyncio.gather(*pending)  # One request needs no task.
@@ -196,10 +194,10 @@ class Scatter:
                 task.cancel()
 
 
-Merge = Callable[[Scatter], Awaitable[Reply]]
+type Merge = Callable[[Scatter], Awaitable[Reply]]
 """Sends a call to several shards and combines their replies. It may raise PartFailed or ShardSplit."""
 
-Merges = Mapping[CommandSpec[Any], Merge]
+type Merges = Mapping[CommandSpec[Any], Merge]
 
 
 class ScatterGather:

@@ -55,7 +55,7 @@ _MOVE_REASONS: Final[Mapping[int, str]] = {
     ShardMove.BALANCE: "to balance the nodes",
 }
 
-TimeOf = Callable[[Iterable[str]], int]
+type TimeOf = Callable[[Iterable[str]], int]
 """Returns the Unix time in milliseconds at which the first of some subjects changed."""
 
 

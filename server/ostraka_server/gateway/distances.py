@@ -9,7 +9,7 @@ from ostraka_server.gateway.routing import ShardDescriptor
 ROUND_TRIP_S_MAX = 0.5
 """A longer measurement shows a pause or a standing queue rather than a distance."""
 
-RoundTripTo = Callable[[str], float | None]
+type RoundTripTo = Callable[[str], float | None]
 """Returns the round trip to a peer in seconds, or None if it is unknown or the peer is unreachable."""
 
 

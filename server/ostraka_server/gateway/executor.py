@@ -14,10 +14,10 @@ from ostraka_server.commands.table import COMMIT, STAGE
 from ostraka_server.levels import HIGHEST, MINIMUM
 from ostraka_server.shard.group import Group
 
-WriteCheck = Callable[[Group, Call], Reply | None]
+type WriteCheck = Callable[[Group, Call], Reply | None]
 """Returns the error for a write that a replica must not propose, or None."""
 
-Submit = Callable[[Group, Call], None]
+type Submit = Callable[[Group, Call], None]
 """Executes a call at a local replica that is able to serve it."""
 
 

@@ -62,8 +62,8 @@ class SeenTimes:
         have_all_responded = True
         try:
             # The first shard that confirms the time suffices, so that an unrelated outage does not delay the write.
-            for request in asyncio.as_completed(requests):
-                reply = await request
+            for next_reply in asyncio.as_completed(requests):
+                reply = await next_reply
                 have_all_responded &= reply.HasField("cut")
                 self.plausible = max(self.plausible, reply.cut.now)
                 if time <= self.plausible:

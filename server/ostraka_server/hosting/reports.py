@@ -16,8 +16,8 @@ from ostraka_server.shard.snapshots.source_choice import Sources
 from ostraka_server.values import ReplicaId
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
-_Recency = tuple[int, bool, int]
-_Summary = tuple[_Recency, bool, int, int, tuple[object, ...]]
+type _Recency = tuple[int, bool, int]
+type _Summary = tuple[_Recency, bool, int, int, tuple[object, ...]]
 """Only compared as a whole. It is a plain tuple, because one is built for each notice that arrives."""
 
 

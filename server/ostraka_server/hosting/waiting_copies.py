@@ -219,7 +219,7 @@ class WaitingCopies:
 
         # Until the leader's report arrives, only the size of the declined snapshot is known.
         snapshot = self._reported_snapshot(hosted) or StoreSize(data_bytes=size)
-        parts = list(map(HistoryPart, snapshot.part_revisions, snapshot.part_bytes))
+        parts = list(map(HistoryPart, snapshot.part_revisions, snapshot.part_bytes, strict=False))
 
         def choose(reserved_bytes: int, shards: Mapping[int, ShardHistory]) -> list[Discard] | None:
             need = need_of_copy(Discard.SNAPSHOT, reserved_bytes, snapshot.data_bytes, size_of(parts))

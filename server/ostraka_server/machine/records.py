@@ -7,13 +7,11 @@ own name prefix. The values are messages from `wire/record.proto`.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from google.protobuf.message import DecodeError, Message
 
-M = TypeVar("M", bound=Message)
-
-Stored = Mapping[bytes, bytes] | None
+type Stored = Mapping[bytes, bytes] | None
 """The records of a checkpoint by name, if they have been read."""
 
 
@@ -60,7 +58,7 @@ def named(records: Mapping[bytes, bytes], prefix: bytes) -> Iterator[tuple[bytes
         yield name[len(prefix) :], records[name]
 
 
-def decoded(message: type[M], data: bytes) -> M:
+def decoded[M: Message](message: type[M], data: bytes) -> M:
     """Parse a metadata record of the checkpoint. Raises MalformedRecord."""
     try:
         return message.FromString(data)

@@ -30,7 +30,7 @@ _is_decimal = re.compile(rb"0|-?[1-9][0-9]{0,18}").fullmatch
 _QUOTED_BYTES_MAX = 100
 """The length to which a key is shortened in an error message, which a session may have to save."""
 
-Outcome = tuple[bytes, int, Lease | None]
+type Outcome = tuple[bytes, int, Lease | None]
 """A key's new value, the result of the increment (or 0), and the key's lease, which may not be granted yet.
 
 This is a plain tuple for speed, because every update and increment creates one.

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -22,19 +22,18 @@ from ostraka_server.metrics.histogram import Histogram
 STEP_LINES: Final = 500
 """The number of lines that are rendered in one iteration of the event loop. They take about 5 ms."""
 
-S = TypeVar("S")
 Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
-Labels = tuple[str, ...]
+type Labels = tuple[str, ...]
 """A tuple of Prometheus label names or label values."""
 Value = float | Histogram
-Labelled = Mapping[Labels, Value]
+type Labelled = Mapping[Labels, Value]
 """The samples of one Prometheus metric from one source, keyed by their label values."""
-Disguise = Callable[[str], str]
+type Disguise = Callable[[str], str]
 """Returns what a scrape shows in place of a name that a user has chosen."""
 
 
 @dataclass(frozen=True, slots=True)
-class Metric(Generic[S]):
+class Metric[S]:
     """The definition of a Prometheus metric, whose value `read` gets from an object of type S on each scrape.
 
     `labels` are the metric's own labels. They follow the labels that identify that object, such as its shard.
@@ -73,11 +72,11 @@ class Metrics:
         PlatformCollector(registry=self._of_process)
         GCCollector(registry=self._of_process)
 
-    def show(self, metrics: Iterable[Metric[S]], source: S) -> None:
+    def show[S](self, metrics: Iterable[Metric[S]], source: S) -> None:
         """Export `metrics`, reading their values from `source`."""
         self.show_each(metrics, (), lambda: {(): source})
 
-    def show_each(
+    def show_each[S](
         self,
         metrics: Iterable[Metric[S]],
         labels: Labels,
@@ -123,7 +122,7 @@ class Metrics:
         yield generate_latest(self._of_process)
 
 
-def _read(metrics: Iterable[Metric[S]], labels: Labels, sources: Mapping[Labels, S]) -> list[_Reading]:
+def _read[S](metrics: Iterable[Metric[S]], labels: Labels, sources: Mapping[Labels, S]) -> list[_Reading]:
     """Read each metric from all sources. This is one step, because a source such as a replica may be closed later."""
     readings = []
     for metric in metrics:

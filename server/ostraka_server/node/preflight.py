@@ -37,7 +37,7 @@ from ostraka_server.status.forecasts import of_cas_and_clients, of_memory
 from ostraka_server.status.problems import of_certificate, of_split_settings
 from ostraka_server.tls.certificates import Certificates
 
-Check = Callable[[Config], Iterable[str]]
+type Check = Callable[[Config], Iterable[str]]
 """Yields its warnings, and raises its error."""
 
 

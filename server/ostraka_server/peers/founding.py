@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from ostraka._util.clock import Clock
 from ostraka._util.waiting import until, within
@@ -44,7 +44,7 @@ _REMEDY: Final = (
     "nodes of that cluster, empty their data directories, and try again once no node reports that cluster any more"
 )
 
-_Responses: TypeAlias = Mapping[Address, list[Greeting | Exception]]
+type _Responses = Mapping[Address, list[Greeting | Exception]]
 """The result of probing each IP address of each configured address."""
 
 

@@ -52,10 +52,10 @@ OVERTAKING_RESPONSES = 2
 UNSENT_READ_BYTES_MAX = 32 << 20
 """While this many bytes wait for a peer that reads slowly, the results of its reads are replaced by errors."""
 
-Serve = Callable[[Request, OnReply], Call | None]
+type Serve = Callable[[Request, OnReply], Call | None]
 """Executes a request and replies exactly once. Returns the call unless it was rejected. See `Gateway.serve`."""
 
-ServeUnary = Callable[[Unary, float], Coroutine[Any, Any, bytes]]
+type ServeUnary = Callable[[Unary, float], Coroutine[Any, Any, bytes]]
 """Executes a unary RPC with a timeout in seconds, and returns its serialized response. Raises TransportError."""
 
 

@@ -9,7 +9,7 @@ import asyncio
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ostraka._util.clock import Clock
 from ostraka._util.waiting import within
@@ -29,8 +29,6 @@ sooner than TCP's retransmissions do. It includes neither the name lookup nor th
 TLS_TIMEOUT_S = 10.0
 """The timeout for the TLS handshake, which takes up to two more round trips and CPU time on both sides."""
 
-P = TypeVar("P", bound=asyncio.Protocol)
-
 
 class Listener(Protocol):
     """Accepts connections until it is closed."""
@@ -49,7 +47,7 @@ class Sockets(Protocol):
     async def listen(self, make: Callable[[], asyncio.Protocol], address: Address) -> Listener:
         """Accept connections, each with a protocol that `make` returns. Raises OSError."""
 
-    async def connect(self, make: Callable[[], P], address: Address) -> P:
+    async def connect[P: asyncio.Protocol](self, make: Callable[[], P], address: Address) -> P:
         """Open a connection. Raises OSError, also after a timeout and if a certificate is rejected."""
 
     async def resolve(self, host: str) -> Sequence[str]:
@@ -86,14 +84,14 @@ class TcpSockets:
     async def resolve(self, host: str) -> Sequence[str]:
         return await self._resolver.resolve(host)
 
-    async def connect(self, make: Callable[[], P], address: Address) -> P:
+    async def connect[P: asyncio.Protocol](self, make: Callable[[], P], address: Address) -> P:
         *others, last = await self._resolver.resolve(address.host)
         for ip in others:
             with suppress(OSError):
                 return await self._connect(make, ip, address)
         return await self._connect(make, last, address)
 
-    async def _connect(self, make: Callable[[], P], ip: str, address: Address) -> P:
+    async def _connect[P: asyncio.Protocol](self, make: Callable[[], P], ip: str, address: Address) -> P:
         loop = asyncio.get_running_loop()
         clock = self._clock
         context = None if self._certificates is None else self._certificates.to_replicas.get()

@@ -26,7 +26,7 @@ from ostraka_server.gateway.shard_client import Relays
 from ostraka_server.peers.connections import Peers
 from ostraka_server.wire.replica_pb2 import Unary
 
-Execute = Callable[[str, bytes, float], Awaitable[bytes]]
+type Execute = Callable[[str, bytes, float], Awaitable[bytes]]
 """Executes an RPC on this node, given its path, its serialized request and a timeout. Raises TransportError."""
 
 HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"

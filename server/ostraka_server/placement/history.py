@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ostraka_server.config.sections import Placement
 from ostraka_server.membership.directory import NodeId
@@ -32,8 +32,6 @@ COOLDOWN_S = 600.0
 
 Only the way back is forbidden, because growing from three nodes to nine must move every shard twice.
 """
-
-_Key = TypeVar("_Key")
 
 
 class NodeHistory:
@@ -203,5 +201,5 @@ def _progress(group: GroupView, joining: Collection[NodeId]) -> _Progress:
     )
 
 
-def _unexpired(deadlines: dict[_Key, float], now: float) -> dict[_Key, float]:
+def _unexpired[Key](deadlines: dict[Key, float], now: float) -> dict[Key, float]:
     return {key: deadline for key, deadline in deadlines.items() if now < deadline}

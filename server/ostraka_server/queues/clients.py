@@ -26,7 +26,7 @@ from ostraka_server.gateway.gateway import Gateway
 IDLE_S: Final = 600.0
 """The time after which a user's client is closed. It exceeds the duration of every request."""
 
-Execute = Callable[[str, bytes, float], Awaitable[bytes]]
+type Execute = Callable[[str, bytes, float], Awaitable[bytes]]
 """Executes an administrative RPC on this node, given its path, its request and a timeout. Raises TransportError."""
 
 

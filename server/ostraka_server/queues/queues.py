@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from ostraka._aio.queue import single_puts
 from ostraka._aio.queue.claims import Claim, Claimant
@@ -17,7 +17,7 @@ from ostraka._aio.queue.messages import claim_of, policy_of
 from ostraka._aio.queue.moves import Ending, Mover
 from ostraka._core.leases.lease import DEFAULT_TTL_S
 from ostraka._protocol.queue_keys import Keys
-from ostraka._transport import Method, Response, TransportError
+from ostraka._transport import Method, TransportError
 from ostraka._util.background import shielded
 from ostraka._util.clock import Clock, Interrupt, interruptible
 from ostraka.txn import Enqueue
@@ -256,7 +256,9 @@ class Queues:
         self._hosted[keys.raw_name] = usage
         return usage
 
-    async def _forward(self, method: Method[Response], leader: str, forwarded: ForwardedTake) -> Response:
+    async def _forward[Response: Message](
+        self, method: Method[Response], leader: str, forwarded: ForwardedTake
+    ) -> Response:
         timeout_s = (forwarded.take.wait_ms + self._gateway.default_timeout_ms) / 1000 + LAST_ATTEMPT_S
         try:
             return method.parse(

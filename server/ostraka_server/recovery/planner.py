@@ -26,7 +26,7 @@ INSPECT_INTERVAL_S = 0.25
 
 log = logging.getLogger("ostraka.node")
 
-Reports = Mapping[NodeRecord, InspectResponse | TransportError]
+type Reports = Mapping[NodeRecord, InspectResponse | TransportError]
 """Each node's report, or the error with which its inspection has failed."""
 
 

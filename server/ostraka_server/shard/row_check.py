@@ -6,18 +6,16 @@ import logging
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ostraka_server.logging_setup import fields
 
 log = logging.getLogger("ostraka.group")
 
-_Value = TypeVar("_Value")
 
-
-def majority_value(
-    values: Mapping[str, _Value], voters: Collection[str | None], copies: Collection[str]
-) -> _Value | None:
+def majority_value[Value](
+    values: Mapping[str, Value], voters: Collection[str | None], copies: Collection[str]
+) -> Value | None:
     """Return the hash or digest that a majority of the voters has, or None. `values` has them by node.
 
     The unconfirmed `copies` count only if all voters agree, because each may merely repeat the error of its source.

@@ -46,7 +46,7 @@ POLL_SHARED_S: Final = 1.0
 """Requests that arrive within this time after the start of a poll use its result."""
 TRANSACTIONS_MAX = 20
 
-Outcomes = Mapping[str, StatusResponse | OstrakaError]
+type Outcomes = Mapping[str, StatusResponse | OstrakaError]
 """The status of each node by its name, or the reason why there is none."""
 
 

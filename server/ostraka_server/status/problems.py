@@ -56,7 +56,7 @@ class Finding(NamedTuple):
     warning: bool = False
 
 
-Check = Callable[[], Iterable[Finding]]
+type Check = Callable[[], Iterable[Finding]]
 
 
 class Kind(StrEnum):

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from ostraka._util.clock import next_turn
 from ostraka_server.machine.mvcc.stepwise import Steps
 
-T = TypeVar("T")
 
-
-async def run_steps(steps: Steps[T]) -> T:
+async def run_steps[T](steps: Steps[T]) -> T:
     """Run one step in each iteration of the event loop, and return the result."""
     while True:
         try:

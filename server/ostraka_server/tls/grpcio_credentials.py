@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Generic, NamedTuple
+from typing import NamedTuple
 
 from cryptography import x509
 
-from ostraka._transport.tls import Made, MadeOfFiles
+from ostraka._transport.tls import MadeOfFiles
 from ostraka._util.clock import WallClock
 from ostraka_server.tls.pem import cas_in
 
@@ -21,7 +21,7 @@ class Pem(NamedTuple):
     key: bytes
 
 
-class GrpcCredentials(Generic[Made]):
+class GrpcCredentials[Made]:
     """Caches the gRPC credentials that `make` builds from PEM files, and keeps them current.
 
     A CA that is not valid now is left out while another one of its name is, because gRPC might try only that one.

@@ -11,7 +11,7 @@ import re
 import ssl
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -20,7 +20,7 @@ from cryptography.x509.oid import NameOID
 VERDICTS_MAX: Final = 1024
 """The number of chains whose result is cached, because a gRPC port checks the chain for each RPC."""
 
-Check: TypeAlias = Callable[[bytes], str]
+type Check = Callable[[bytes], str]
 """Returns why a peer is rejected, or "". It takes the peer's certificate in PEM, followed by its intermediate CAs."""
 
 

@@ -92,7 +92,7 @@ def test_arbitrary_bytes_get_a_response(request: bytes) -> None:
     assert respond(server(), request).startswith(b"HTTP/1.1 ")
 
 
-Connect = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
+type Connect = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
 
 
 @asynccontextmanager

@@ -16,7 +16,7 @@ from tests.cli.in_memory import InMemory
 
 pytestmark = pytest.mark.usefixtures("without_threads")
 
-Load = Callable[..., Outcome]
+type Load = Callable[..., Outcome]
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from tests.cli.commands.scripted_cluster import session_of
 from tests.cli.fakes import Outcome, Runner
 from tests.rigs.transport.cluster import FakeCluster
 
-NodeCommand = Callable[..., Outcome]
+type NodeCommand = Callable[..., Outcome]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from tests.cli.commands.scripted_cluster import session_of
 from tests.cli.fakes import Outcome
 from tests.rigs.transport.cluster import FakeCluster
 
-Command = Callable[..., Outcome]
+type Command = Callable[..., Outcome]
 
 
 @pytest.fixture

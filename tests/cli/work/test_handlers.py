@@ -1,6 +1,5 @@
 """Tests how `queue work` reads a handler's annotations if some names are imported only for type checkers."""
 
-import sys
 from functools import wraps
 
 import pytest
@@ -10,8 +9,7 @@ from ostraka._cli.work.handlers import Typed, Untyped, annotated_type
 
 HEADERS = {"strings": "from __future__ import annotations"}
 """The ways in which a module can postpone the evaluation of its annotations."""
-if sys.version_info >= (3, 14):
-    HEADERS["lazy"] = ""
+HEADERS["lazy"] = ""
 
 
 @pytest.mark.parametrize("header", HEADERS.values(), ids=HEADERS)

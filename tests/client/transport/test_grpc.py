@@ -27,8 +27,8 @@ from tests.rigs.clocks import turns
 from tests.rigs.transport.cluster import FakeCluster
 
 Context = grpc.aio.ServicerContext[Any, Any]
-Frames = AsyncIterator[ExchangeRequest]
-Behaviour = Callable[[Frames, Context], AsyncIterator[ExchangeResponse]]
+type Frames = AsyncIterator[ExchangeRequest]
+type Behaviour = Callable[[Frames, Context], AsyncIterator[ExchangeResponse]]
 
 
 async def not_ready(request: bytes, context: Context) -> bytes:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
@@ -18,13 +17,11 @@ from tests.rigs.node.base import reason
 from tests.rigs.node.stepped import ScriptedNode
 from tests.shard.calls import get, put
 
-T = TypeVar("T")
-
 
 class Inline:
     """A `Runner` without a thread."""
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         return work()
 
     def close(self) -> None:

@@ -21,7 +21,7 @@ from ostraka_server.disk.log.format import SECTOR
 LOST = 1 << 62
 """The offset for `misdirect_write` that makes a simulated disk drop the write instead of misplacing it."""
 
-_Names = dict[str, "MemoryFile"]
+type _Names = dict[str, MemoryFile]
 
 
 class MemoryFile:

@@ -37,7 +37,7 @@ TABLES = ("kv", "past", "record")
 SIZES = (0, 3, 20, 100, 300, 6000)
 """The sizes of values. Some are empty, and some do not fit a page."""
 
-Contents = tuple[MachineState | None, list[tuple[object, ...]], list[tuple[object, ...]], list[tuple[object, ...]]]
+type Contents = tuple[MachineState | None, list[tuple[object, ...]], list[tuple[object, ...]], list[tuple[object, ...]]]
 EMPTY: Contents = (None, [], [], [])
 
 

@@ -32,7 +32,7 @@ from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 from tests.disk.store.snapshot_transfers import RECEIVER, SENDER, transfer, write
 
-Factories = Callable[[str], ConnectionFactory]
+type Factories = Callable[[str], ConnectionFactory]
 
 
 @pytest.fixture(params=["file", "memory"])

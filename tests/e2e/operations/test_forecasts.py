@@ -44,4 +44,4 @@ def test_health_shows_the_warnings_of_a_node_that_passes_the_check(tmp_path, por
 
     starts = "The CA 'CN=root' in tls.ca", "n1 has 1 client whose certificate", "n1 is limited to 512 MiB"
     warnings = sorted(json.loads(found)["warnings"])
-    assert len(warnings) == len(starts) and all(map(str.startswith, warnings, starts)), warnings
+    assert len(warnings) == len(starts) and all(map(str.startswith, warnings, starts, strict=True)), warnings

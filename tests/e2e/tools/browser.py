@@ -12,7 +12,7 @@ from selenium.webdriver import Chrome, ChromeOptions, ChromeService
 
 from tests.e2e.harness import tool
 
-Identity = tuple[Path, Path]
+type Identity = tuple[Path, Path]
 """The files of a client certificate and of its key."""
 
 

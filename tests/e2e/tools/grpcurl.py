@@ -9,7 +9,7 @@ from typing import Any
 from tests.e2e.commands import output, run
 from tests.e2e.harness import SHARD, Cluster, tool
 
-Response = dict[str, Any]
+type Response = dict[str, Any]
 
 
 def encoded(text: str) -> str:

@@ -15,7 +15,7 @@ from tests.etcd.servers import DevCluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.ci]
 
-Run = Callable[[Callable[[aetcd.Client], Awaitable[None]]], None]
+type Run = Callable[[Callable[[aetcd.Client], Awaitable[None]]], None]
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from tests.etcd.servers import running_etcd, running_ostraka
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.ci]
 
-Step = tuple[str, str, dict[str, Any]]
+type Step = tuple[str, str, dict[str, Any]]
 """The user whose latest token is sent, the path after `/v3/`, and the request."""
 
 STEPS = 200

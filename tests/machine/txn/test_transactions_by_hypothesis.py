@@ -25,7 +25,7 @@ KEYS = [b"a", b"b", b"b0", b"c", b"d"]
 ENDS = [b"", b"", b"", b"b", b"c", b"e", b"\0"]
 VALUES = [b"", b"1", b"2"]
 OPERATORS = [eq, ne, gt, lt]
-Rows = dict[bytes, Row]
+type Rows = dict[bytes, Row]
 
 # The shard's earlier writes. Each is a separate put, so that versions and revisions differ.
 histories = st.lists(st.tuples(st.sampled_from(KEYS), st.sampled_from(VALUES)), max_size=6)

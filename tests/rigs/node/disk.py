@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from errno import EIO
 from random import Random
-from typing import TypeVar
 
 from ostraka_server.disk.directory.disk_reserve import FreeSpace
 from ostraka_server.disk.files_in_use import FilesInUse
@@ -15,7 +14,6 @@ from ostraka_server.paxos.formation import Announcement
 from tests.disk.log.memory import MemoryDirectory
 from tests.rigs.node.base import CONFIG, FORMED
 
-T = TypeVar("T")
 FREE = 5 << 30
 
 
@@ -29,7 +27,7 @@ class InlineRunner:
         self.failures: list[Exception | None] = []
         """The exceptions that the next jobs raise instead of running. None lets a job run."""
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         await self.gate.wait()
         failure = self.failures.pop(0) if self.failures else None
         if failure is not None:

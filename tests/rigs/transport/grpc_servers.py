@@ -7,15 +7,13 @@ import queue
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
 from ostraka._transport import EXCHANGE, TransportError
 from ostraka.v1.exchange_pb2 import Call, Reply
 from tests.rigs.transport.cluster import FakeCluster, FakeNode
-
-Result = TypeVar("Result")
 
 WAIT_S = 60.0
 """The limit on each wait, which only ends a test that would otherwise hang."""
@@ -35,7 +33,7 @@ class ServedCluster(FakeCluster):
         for node in self.nodes:
             self._run(self._serve(node))
 
-    def do(self, action: Callable[[], Result]) -> Result:
+    def do[Result](self, action: Callable[[], Result]) -> Result:
         """Run a function on the servers' thread."""
 
         async def run() -> Result:
@@ -81,7 +79,7 @@ class ServedCluster(FakeCluster):
         self._thread.join()
         self._loop.close()
 
-    def _run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+    def _run[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(WAIT_S)
 
     async def _end_tasks(self) -> None:

@@ -9,7 +9,7 @@ from ostraka.errors import Status, to_wire
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Call, Reply
 
-Behaviour = Callable[[Call], Reply | None]
+type Behaviour = Callable[[Call], Reply | None]
 """Returns a node's reply to a call, or None if the node does not respond."""
 
 

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class SlowRunner:
@@ -17,10 +14,10 @@ class SlowRunner:
         self.gate.set()
         self.in_flight = 0
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         return await asyncio.shield(asyncio.create_task(self._work(work)))
 
-    async def _work(self, work: Callable[[], T]) -> T:
+    async def _work[T](self, work: Callable[[], T]) -> T:
         self.in_flight += 1
         await self.gate.wait()
         self.in_flight -= 1

@@ -17,7 +17,7 @@ from ostraka_server.machine import ChildShard
 from ostraka_server.wire.membership_pb2 import Notice
 from tests.simulation.mutants.mutant import Patches
 
-Release = Callable[[], Notice | None]
+type Release = Callable[[], Notice | None]
 
 
 def deleted_at_the_seal() -> Patches:

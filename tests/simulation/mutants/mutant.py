@@ -12,8 +12,8 @@ from unittest.mock import patch
 from tests.simulation.faults import Fault
 from tests.simulation.tiers import DEFAULT_TIER
 
-Patches = Iterable[AbstractContextManager[Any]]
-Function = Callable[..., Any]
+type Patches = Iterable[AbstractContextManager[Any]]
+type Function = Callable[..., Any]
 
 WAKES_AT = 40
 """The number of decided slots after which a bug becomes active, so that the cluster forms before the bug acts."""

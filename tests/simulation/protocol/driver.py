@@ -13,7 +13,6 @@ from enum import Enum
 from functools import partial
 from math import inf
 from random import Random
-from typing import TypeVarTuple
 
 from ostraka_server.driver.driver import LATE_DISK_S
 from ostraka_server.epochs import FIRST_EPOCH, ends_epoch
@@ -30,8 +29,6 @@ from tests.simulation.protocol.machine import Packet, Snapshot, WantReadIndex, W
 from tests.simulation.protocol.world import World
 from tests.simulation.recorder import State
 from tests.simulation.violation import Violation
-
-Ts = TypeVarTuple("Ts")
 
 SNAPSHOT_RETRY_S = 0.1
 APPLIED_AHEAD = "entries applied ahead of the log"
@@ -143,7 +140,7 @@ class Life:
         self._after(0.0, self._replay)
         self._after(0.0, self._configure)
 
-    def _handle(self, connection: int | str, act: Callable[[*Ts], None], *args: *Ts) -> None:
+    def _handle[*Ts](self, connection: int | str, act: Callable[[*Ts], None], *args: *Ts) -> None:
         """Handle an event, or queue it during a pause. The event is dropped if the incarnation has ended."""
         if self._inbox.paused:
             self._inbox.put(connection, partial(self._unless_over, partial(act, *args)))

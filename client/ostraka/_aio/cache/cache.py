@@ -9,7 +9,7 @@ from collections.abc import Callable, Container, Generator, ItemsView, Iterator,
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 from ostraka._aio.cache.file import resolved
 from ostraka._aio.cache.mirror import CacheSpec, Mirror
@@ -27,8 +27,6 @@ from ostraka.errors import ClientClosed, OstrakaError
 from ostraka.v1.watch_pb2 import WatchRequest
 
 __all__ = ["Cache"]
-
-Default = TypeVar("Default")
 
 
 class _KeyContainer(Container[Bytes]):
@@ -61,7 +59,7 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
     def get(self, key: Bytes, default: None = None) -> bytes | None: ...
 
     @overload
-    def get(self, key: Bytes, default: Default) -> bytes | Default: ...
+    def get[Default](self, key: Bytes, default: Default) -> bytes | Default: ...
 
     def get(self, key: Bytes, default: Any = None) -> Any:
         """Return the value of a key, or `default` if the key does not exist. Pass the whole key, with its prefix.
@@ -76,7 +74,7 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
     def text(self, key: Bytes, default: None = None) -> str | None: ...
 
     @overload
-    def text(self, key: Bytes, default: Default) -> str | Default: ...
+    def text[Default](self, key: Bytes, default: Default) -> str | Default: ...
 
     def text(self, key: Bytes, default: object = None) -> object:
         """Like `get`, but decode the value as UTF-8. Raises UnicodeDecodeError if it is not valid UTF-8."""

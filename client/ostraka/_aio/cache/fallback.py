@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from ostraka._aio.cache.file import FallbackFile, Outcome, Saving
 from ostraka._aio.cache.file_format import KeyRange, Unusable
@@ -39,7 +39,6 @@ BUSY_PAUSE_S: Final = 0.05
 CHECK_S: Final = 10.0
 """The interval at which a copy without changes checks that the file is still whole and recent."""
 
-Result = TypeVar("Result")
 
 _logger: Final = logging.getLogger("ostraka")
 
@@ -236,7 +235,7 @@ class Fallback:
         self._goal = None if has_new_load else goal
         self._is_due = True
 
-    def _result_of(self, operation: asyncio.Future[Result], verb: str) -> Result | None:
+    def _result_of[Result](self, operation: asyncio.Future[Result], verb: str) -> Result | None:
         """Return the result of an operation on the file, or log its failure and return None."""
         try:
             return operation.result()
@@ -252,7 +251,7 @@ class Fallback:
             _logger.warning("%s continues without its fallback file: %s %s", self._life.name, self.path, problem)
 
 
-def _in_thread(work: Callable[[], Result]) -> asyncio.Future[Result]:
+def _in_thread[Result](work: Callable[[], Result]) -> asyncio.Future[Result]:
     """Call a function on a new thread, and return a future for its result. Never cancel that future."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[Result] = loop.create_future()

@@ -14,7 +14,7 @@ import json
 import zlib
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -26,7 +26,7 @@ from ostraka.v1.kv_pb2 import RangeResponse
 MAGIC: Final = b"ostraka-cache "
 FORMAT: Final = 1
 
-KeyRange: TypeAlias = tuple[bytes, bytes]
+type KeyRange = tuple[bytes, bytes]
 """The first key of a range and its exclusive end, which is empty if the range has no upper bound."""
 
 

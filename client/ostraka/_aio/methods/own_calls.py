@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from ostraka._aio.methods.keys import KeyMethods
 from ostraka._aio.methods.watches import WatchMethods
-from ostraka._core.calls.tracing import Method, operations_of
+from ostraka._core.calls.tracing import operations_of
 from ostraka._core.state.core import Core
 from ostraka._protocol.codec import FenceOption, Fences
 from ostraka._protocol.values import TxnResult
 
 
-def _timed(method: Method) -> Callable[..., Any]:
+def _timed[Method: Callable[..., Awaitable[Any]]](method: Method) -> Callable[..., Any]:
     """Return a `traced` method that the client's meter records, as it does on the client itself."""
     operation = operations_of(KeyMethods)[method.__name__]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from ostraka._core.state.core import Core
 from ostraka._protocol.codec import Duration, seconds_of
@@ -36,11 +36,7 @@ class _PlainJob(Protocol):
     def lost(self) -> bool: ...
 
 
-Value = TypeVar("Value")
-Raw = TypeVar("Raw", bound=_PlainJob)
-
-
-class BaseTypedJob(Generic[Value, Raw]):
+class BaseTypedJob[Value, Raw: _PlainJob]:
     """The attributes and properties of the blocking and the asyncio `TypedJob`."""
 
     def __init__(self, raw: Raw, value: Value) -> None:

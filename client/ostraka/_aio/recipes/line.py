@@ -11,7 +11,7 @@ import heapq
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from ostraka._aio.store import Store
 from ostraka._core.leases.acquisition import Acquisition
@@ -25,8 +25,6 @@ from ostraka._util.clock import interruptible
 from ostraka.errors import AnswerLost, Compacted, Fenced, InvalidRequest, LockError, NoSuchLease, Retryable
 from ostraka.txn import Increment, Operation, Put, Range, value
 from ostraka.v1.lock_pb2 import LockInfo
-
-Won = TypeVar("Won")
 
 
 def count_of(number: int, name: str) -> int:
@@ -118,7 +116,7 @@ class Place:
     """Whether the line was too long to read, so that `keys` has only some predecessors."""
 
 
-class Contention(Acquisition[Won]):
+class Contention[Won](Acquisition[Won]):
     """One call that waits in a line. Each attempt joins at the end of the line, with a new key."""
 
     def __init__(self, line: Line, role: bytes, ttl: float, label: str, limit: float) -> None:

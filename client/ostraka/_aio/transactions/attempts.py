@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from ostraka._aio.enclosing import TransactionState
 from ostraka._aio.queue import ack_requests
@@ -13,8 +13,6 @@ from ostraka._aio.transactions.transaction import Transaction, TransactionClient
 from ostraka._core.calls.retry_queue import RetryQueue
 from ostraka._protocol.codec import FenceOption, reusable_fence
 from ostraka._util.clock import Clock
-
-Result = TypeVar("Result")
 
 QUEUE_WAIT_S: Final = 0.5
 """The maximum time for which a conflicting transaction waits for the retries of the client's other transactions."""
@@ -41,7 +39,7 @@ class Attempts:
         self._is_at_head = False  # Whether this transaction has its turn in that queue, so that the others wait.
         self._current: Transaction | None = None
 
-    async def run(self, function: Callable[[Transaction], Awaitable[Result]]) -> Result:
+    async def run[Result](self, function: Callable[[Transaction], Awaitable[Result]]) -> Result:
         """Run `function` until its transaction commits, and return its result. See `Client.transact`."""
         check_not_generator(function)
         try:
@@ -133,7 +131,7 @@ class Attempts:
             self._queue.leave()
 
 
-def _awaitable(result: Awaitable[Result]) -> Awaitable[Result]:
+def _awaitable[Result](result: Awaitable[Result]) -> Awaitable[Result]:
     if not inspect.isawaitable(result):
         raise TypeError("ostraka.aio.Client needs an `async def` transaction function; use ostraka.Client for others")
     return result

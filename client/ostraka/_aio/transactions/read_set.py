@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ostraka._core.calls.bulk import key_windows, read_window
 from ostraka._core.calls.reservations import Span, Values
@@ -21,8 +21,6 @@ from ostraka._protocol.values import KeyValue, TxnResult
 from ostraka.errors import Compacted, InvalidRequest, Retryable, TooLarge
 from ostraka.txn import Compare
 from ostraka.v1 import kv_pb2
-
-Result = TypeVar("Result")
 
 
 class Reader(HasCore, Protocol):
@@ -114,7 +112,7 @@ class ReadSet:
         """Record the part of a scanned range on which the transaction depends."""
         self.ranges += _unchanged_since(position, start, range_end)
 
-    async def _read(
+    async def _read[Result](
         self,
         unconfirmed: Callable[..., Awaitable[Result]],
         confirmed: Callable[..., Awaitable[Result]],
@@ -151,7 +149,7 @@ class ReadSet:
         with core.meter.timing("get_many"):
             return await self._get_all(partial(core.batcher.get_unconfirmed, timeout=timeout), keys)
 
-    async def _get_all(self, get: Callable[[bytes], Awaitable[Result]], keys: list[bytes]) -> list[Result]:
+    async def _get_all[Result](self, get: Callable[[bytes], Awaitable[Result]], keys: list[bytes]) -> list[Result]:
         if len(keys) == 1:
             return [await get(keys[0])]
 

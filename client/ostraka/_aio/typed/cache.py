@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, ItemsView, Iterator, KeysView, Mapping, ValuesView
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from ostraka._aio.cache.cache import CacheView, entries_of, entry_of
 from ostraka._aio.typed.decoding import Decoder, Version
@@ -11,15 +11,12 @@ from ostraka._aio.typed.schema import Schema
 from ostraka._protocol.codec import Bytes
 from ostraka._protocol.position import Position
 
-Value = TypeVar("Value")
-Default = TypeVar("Default")
-
 
 class _KeyContainer(Container[Bytes]):
     """Makes type checkers accept bytes before `in`, although the keys of the mapping are str."""
 
 
-class TypedCacheView(_KeyContainer, Mapping[str, Value]):
+class TypedCacheView[Value](_KeyContainer, Mapping[str, Value]):
     """Translates the keys and values of a plain cache whose entries a `Decoder` has created."""
 
     def __init__(self, schema: Schema[Value], decoder: Decoder, raw: CacheView) -> None:
@@ -50,7 +47,7 @@ class TypedCacheView(_KeyContainer, Mapping[str, Value]):
     def get(self, key: Bytes, default: None = None) -> Value | None: ...
 
     @overload
-    def get(self, key: Bytes, default: Default) -> Value | Default: ...
+    def get[Default](self, key: Bytes, default: Default) -> Value | Default: ...
 
     def get(self, key: Bytes, default: Any = None) -> Any:
         """Return the last valid value of a key, or `default` if the key does not exist.

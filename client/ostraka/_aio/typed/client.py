@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
 from types import EllipsisType, TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Self, Unpack, overload
 
 from ostraka._aio.cache.cache import Cache
 from ostraka._aio.queue import Job
@@ -41,10 +41,7 @@ from ostraka._util.call_forms import rejects_lone_bound, rejects_positional_pref
 from ostraka._util.public import public
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeForm
-
-Value = TypeVar("Value")
-Default = TypeVar("Default")
+    from typing import TypeForm
 
 
 class TypedFactory:
@@ -52,12 +49,12 @@ class TypedFactory:
 
     # The first overload serves type checkers that do not know TypeForm, which also covers unions and Annotated.
     @overload
-    def typed(
+    def typed[Value](
         self, kind: type[Value], *, prefix: Bytes = "", codec: Functions[Value] | None = None, unknown: Unknown = "keep"
     ) -> TypedClient[Value]: ...
 
     @overload
-    def typed(
+    def typed[Value](
         self,
         kind: TypeForm[Value],
         *,
@@ -66,7 +63,7 @@ class TypedFactory:
         unknown: Unknown = "keep",
     ) -> TypedClient[Value]: ...
 
-    def typed(
+    def typed[Value](
         self, kind: Any, *, prefix: Bytes = "", codec: Functions[Value] | None = None, unknown: Unknown = "keep"
     ) -> TypedClient[Value]:
         """Create a view of this client that stores objects of one type as JSON.
@@ -95,7 +92,7 @@ class TypedFactory:
 
 
 @public("ostraka.aio")
-class TypedClient(BaseTypedClient[Value]):
+class TypedClient[Value](BaseTypedClient[Value]):
     """Reads and writes objects of one type under a key prefix. Get one from `Client.typed`.
 
     Keys are given and returned without the prefix. Each method also takes the options, and raises the exceptions, of
@@ -116,7 +113,7 @@ class TypedClient(BaseTypedClient[Value]):
     async def get(self, key: Bytes, **options: Unpack[GetOptions]) -> Value | None: ...
 
     @overload
-    async def get(self, key: Bytes, default: Default, **options: Unpack[GetOptions]) -> Value | Default: ...
+    async def get[Default](self, key: Bytes, default: Default, **options: Unpack[GetOptions]) -> Value | Default: ...
 
     async def get(self, key: Bytes, default: Any = None, **options: Unpack[GetOptions]) -> Any:
         """Return the value of a key, or `default` if the key does not exist.
@@ -428,7 +425,7 @@ class TypedClient(BaseTypedClient[Value]):
 
 
 @public("ostraka.aio")
-class TypedTransaction(Generic[Value]):
+class TypedTransaction[Value]:
     """Reads and writes the keys of a typed client in a transaction. Get one from `TypedClient.within`.
 
     Each method works like that of `Transaction`, with the keys, values and errors of `TypedClient`.
@@ -455,7 +452,7 @@ class TypedTransaction(Generic[Value]):
     async def get(self, key: Bytes, *, for_update: bool = False) -> Value | None: ...
 
     @overload
-    async def get(self, key: Bytes, default: Default, *, for_update: bool = False) -> Value | Default: ...
+    async def get[Default](self, key: Bytes, default: Default, *, for_update: bool = False) -> Value | Default: ...
 
     async def get(self, key: Bytes, default: Any = None, *, for_update: bool = False) -> Any:
         """Return the value of a key, or `default` if it does not exist. It includes the transaction's own writes.
@@ -570,7 +567,7 @@ class TypedTransaction(Generic[Value]):
 
 
 @public("ostraka.aio")
-class TypedScan(AsyncIterator[TypedItem[Value]]):
+class TypedScan[Value](AsyncIterator[TypedItem[Value]]):
     """An iterator over the items that `TypedClient.range` returns. You can stop iterating at any time."""
 
     def __init__(self, schema: Schema[Value], rows: Scan) -> None:
@@ -591,7 +588,7 @@ class TypedScan(AsyncIterator[TypedItem[Value]]):
 
 
 @public("ostraka.aio")
-class TypedCache(TypedCacheView[Value]):
+class TypedCache[Value](TypedCacheView[Value]):
     """A read-only mapping from the keys of a typed client to validated objects. Get one from `TypedClient.cache`.
 
     It starts, recovers and ends like a `Cache`. Keys are given and returned without the typed client's prefix. Each
@@ -636,7 +633,7 @@ class TypedCache(TypedCacheView[Value]):
 
 
 @public("ostraka.aio")
-class TypedWatch(AsyncIterator[TypedEvent[Value]]):
+class TypedWatch[Value](AsyncIterator[TypedEvent[Value]]):
     """An iterator over the changes to the keys of a typed client. Get one from `TypedClient.watch`.
 
     It starts, waits and ends like a `Watch`.

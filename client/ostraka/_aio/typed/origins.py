@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from ostraka._aio.typed.codec import Codec
 from ostraka._protocol.values import KeyValue
@@ -12,8 +12,6 @@ from ostraka.errors import InvalidValue
 
 if TYPE_CHECKING:
     from ostraka._aio.typed.json.unknown import Part, Records
-
-Value = TypeVar("Value")
 
 
 class Origins:
@@ -29,7 +27,7 @@ class Origins:
         """Remember a key whose value may never be decoded."""
         self._stored[found.key] = found
 
-    def decode(self, codec: Codec[Value], found: KeyValue) -> Value:
+    def decode[Value](self, codec: Codec[Value], found: KeyValue) -> Value:
         """Decode and remember the result of a read. Raises InvalidValue."""
         value = codec.decode(found.value, found.key)
         if codec.keeper is not None:
@@ -43,7 +41,7 @@ class Origins:
         for deleted in [each for each in self._stored if each.startswith(key)] if is_prefix else [key]:
             self._stored.pop(deleted, None)
 
-    def encode(self, codec: Codec[Value], key: bytes, value: Value) -> bytes:
+    def encode[Value](self, codec: Codec[Value], key: bytes, value: Value) -> bytes:
         """Return the bytes to store for a key. Raises TypeError or ValueError."""
         data = codec.encode(value, key)
         if codec.keeper is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, Unpack
+from typing import Any, Self, Unpack
 
 from ostraka._aio.queue import Job, Queue
 from ostraka._aio.queue.typed_jobs import INVALID_JOB_DELAY_S, BaseTypedJob, Take, skipping
@@ -20,11 +20,9 @@ from ostraka._util.public import public
 from ostraka.errors import InvalidValue
 from ostraka.txn import Operation
 
-Value = TypeVar("Value")
-
 
 @public("ostraka.aio")
-class TypedQueue(Generic[Value]):
+class TypedQueue[Value]:
     """A work queue whose jobs are objects of one type. Get one from `TypedClient.queue`.
 
     Example:
@@ -171,7 +169,7 @@ class TypedQueue(Generic[Value]):
 
 
 @public("ostraka.aio")
-class TypedJob(BaseTypedJob[Value, Job]):
+class TypedJob[Value](BaseTypedJob[Value, Job]):
     """One delivery of a job whose value has been decoded. Get one from `TypedQueue.take`.
 
     As with a `Job`, leaving its `with` block acknowledges the job, and an exception in the block releases it.
@@ -213,7 +211,7 @@ class TypedJob(BaseTypedJob[Value, Job]):
         await self.raw.postpone(delay)
 
 
-class PendingTypedJob(Coroutine[Any, Any, TypedJob[Value]]):
+class PendingTypedJob[Value](Coroutine[Any, Any, TypedJob[Value]]):
     """The result of the asyncio `TypedQueue.take`: a coroutine that returns the job, and that `async with` accepts."""
 
     _job: TypedJob[Value]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import EllipsisType
-from typing import Any, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Literal
 
 from ostraka._aio.typed.codec import Codec
 from ostraka._aio.typed.options import ExpiryOptions
@@ -16,13 +16,11 @@ from ostraka._protocol.key_ranges import END_OF_KEYS, prefix_end
 from ostraka._protocol.values import Event, KeyValue
 from ostraka._util.public import public
 
-Value = TypeVar("Value")
-
-Items: TypeAlias = Mapping[str, Value] | Mapping[bytes, Value] | Iterable[tuple[Bytes, Value]]
+type Items[Value] = Mapping[str, Value] | Mapping[bytes, Value] | Iterable[tuple[Bytes, Value]]
 """The argument of `put_many`."""
 
 
-class Schema(Generic[Value]):
+class Schema[Value]:
     """A key prefix, and the codec of the values under it. A *name* is a key without that prefix."""
 
     def __init__(self, codec: Codec[Value], prefix: Bytes) -> None:
@@ -156,7 +154,7 @@ def expiry_of_update(ttl: Duration | None, lease: Leased | int | None) -> Expiry
 
 
 @public("ostraka")
-class TypedItem(Generic[Value]):
+class TypedItem[Value]:
     """A key of a typed client, with its value and revision. The value is decoded when you first access it.
 
     Example:
@@ -196,7 +194,7 @@ class TypedItem(Generic[Value]):
 
 
 @public("ostraka")
-class TypedEvent(Generic[Value]):
+class TypedEvent[Value]:
     """A change to a key of a typed client. The value is decoded when you first access it.
 
     Example:
@@ -251,7 +249,7 @@ class TypedEvent(Generic[Value]):
         return self.raw.initial
 
 
-class BaseTypedClient(Generic[Value]):
+class BaseTypedClient[Value]:
     """The methods that the typed clients for threads and for asyncio have in common."""
 
     def __init__(self, schema: Schema[Value]) -> None:

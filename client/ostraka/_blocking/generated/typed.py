@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Iterator
 from types import EllipsisType, TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Self, Unpack, overload
 
 from ostraka._aio.typed.cache import TypedCacheView
 from ostraka._aio.typed.codec import Codec, Functions, Unknown
@@ -43,10 +43,7 @@ from ostraka._util.call_forms import rejects_lone_bound, rejects_positional_pref
 from ostraka._util.public import public
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeForm
-
-Value = TypeVar("Value")
-Default = TypeVar("Default")
+    from typing import TypeForm
 
 
 class TypedFactory:
@@ -54,12 +51,12 @@ class TypedFactory:
 
     # The first overload serves type checkers that do not know TypeForm, which also covers unions and Annotated.
     @overload
-    def typed(
+    def typed[Value](
         self, kind: type[Value], *, prefix: Bytes = "", codec: Functions[Value] | None = None, unknown: Unknown = "keep"
     ) -> TypedClient[Value]: ...
 
     @overload
-    def typed(
+    def typed[Value](
         self,
         kind: TypeForm[Value],
         *,
@@ -68,7 +65,7 @@ class TypedFactory:
         unknown: Unknown = "keep",
     ) -> TypedClient[Value]: ...
 
-    def typed(
+    def typed[Value](
         self, kind: Any, *, prefix: Bytes = "", codec: Functions[Value] | None = None, unknown: Unknown = "keep"
     ) -> TypedClient[Value]:
         """Create a view of this client that stores objects of one type as JSON.
@@ -97,7 +94,7 @@ class TypedFactory:
 
 
 @public("ostraka")
-class TypedClient(BaseTypedClient[Value]):
+class TypedClient[Value](BaseTypedClient[Value]):
     """Reads and writes objects of one type under a key prefix. Get one from `Client.typed`.
 
     Keys are given and returned without the prefix. Each method also takes the options, and raises the exceptions, of
@@ -118,7 +115,7 @@ class TypedClient(BaseTypedClient[Value]):
     def get(self, key: Bytes, **options: Unpack[GetOptions]) -> Value | None: ...
 
     @overload
-    def get(self, key: Bytes, default: Default, **options: Unpack[GetOptions]) -> Value | Default: ...
+    def get[Default](self, key: Bytes, default: Default, **options: Unpack[GetOptions]) -> Value | Default: ...
 
     def get(self, key: Bytes, default: Any = None, **options: Unpack[GetOptions]) -> Any:
         """Return the value of a key, or `default` if the key does not exist.
@@ -430,7 +427,7 @@ class TypedClient(BaseTypedClient[Value]):
 
 
 @public("ostraka")
-class TypedTransaction(Generic[Value]):
+class TypedTransaction[Value]:
     """Reads and writes the keys of a typed client in a transaction. Get one from `TypedClient.within`.
 
     Each method works like that of `Transaction`, with the keys, values and errors of `TypedClient`.
@@ -457,7 +454,7 @@ class TypedTransaction(Generic[Value]):
     def get(self, key: Bytes, *, for_update: bool = False) -> Value | None: ...
 
     @overload
-    def get(self, key: Bytes, default: Default, *, for_update: bool = False) -> Value | Default: ...
+    def get[Default](self, key: Bytes, default: Default, *, for_update: bool = False) -> Value | Default: ...
 
     def get(self, key: Bytes, default: Any = None, *, for_update: bool = False) -> Any:
         """Return the value of a key, or `default` if it does not exist. It includes the transaction's own writes.
@@ -573,7 +570,7 @@ class TypedTransaction(Generic[Value]):
 
 
 @public("ostraka")
-class TypedRows(Iterator[TypedItem[Value]]):
+class TypedRows[Value](Iterator[TypedItem[Value]]):
     """An iterator over the items that `TypedClient.range` returns. You can stop iterating at any time."""
 
     def __init__(self, schema: Schema[Value], rows: Rows) -> None:
@@ -594,7 +591,7 @@ class TypedRows(Iterator[TypedItem[Value]]):
 
 
 @public("ostraka")
-class TypedCache(TypedCacheView[Value]):
+class TypedCache[Value](TypedCacheView[Value]):
     """A read-only mapping from the keys of a typed client to validated objects. Get one from `TypedClient.cache`.
 
     It starts, recovers and ends like a `Cache`. Keys are given and returned without the typed client's prefix. Each
@@ -635,7 +632,7 @@ class TypedCache(TypedCacheView[Value]):
 
 
 @public("ostraka")
-class TypedWatch(Iterator[TypedEvent[Value]]):
+class TypedWatch[Value](Iterator[TypedEvent[Value]]):
     """An iterator over the changes to the keys of a typed client. Get one from `TypedClient.watch`.
 
     It starts, waits and ends like a `Watch`.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, Unpack
+from typing import Any, Self, Unpack
 
 from ostraka._aio.queue.typed_jobs import INVALID_JOB_DELAY_S, BaseTypedJob, Take, skipping
 from ostraka._aio.queue.worker import Handler, routes_of
@@ -24,11 +24,9 @@ from ostraka._util.public import public
 from ostraka.errors import InvalidValue
 from ostraka.txn import Operation
 
-Value = TypeVar("Value")
-
 
 @public("ostraka")
-class TypedQueue(Generic[Value]):
+class TypedQueue[Value]:
     """A work queue whose jobs are objects of one type. Get one from `TypedClient.queue`.
 
     Example:
@@ -175,7 +173,7 @@ class TypedQueue(Generic[Value]):
 
 
 @public("ostraka")
-class TypedJob(BaseTypedJob[Value, Job]):
+class TypedJob[Value](BaseTypedJob[Value, Job]):
     """One delivery of a job whose value has been decoded. Get one from `TypedQueue.take`.
 
     As with a `Job`, leaving its `with` block acknowledges the job, and an exception in the block releases it.

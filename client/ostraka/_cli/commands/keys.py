@@ -17,7 +17,6 @@ from ostraka._cli.output.printer import write_report
 from ostraka._cli.output.progress import progress
 from ostraka._cli.parameters import (
     LEASE_ID,
-    Command,
     ReadOptions,
     TimeToLive,
     check_read_options,
@@ -61,7 +60,7 @@ listing_options = stacked(
 )
 
 
-def _condition_options(verb: str) -> Callable[[Command], Command]:
+def _condition_options[Command: Callable[..., object]](verb: str) -> Callable[[Command], Command]:
     return stacked(
         click.option(
             "--if-value",

@@ -6,7 +6,7 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from datetime import datetime
-from typing import TYPE_CHECKING, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from ostraka._aio.queue.inspection import Inspector, JobInfo, QueueStats, State
     from ostraka.aio import Client
 
-T = TypeVar("T")
 
 JOB_ID = click.IntRange(1, 2**63 - 1)
 VALUE_BYTES_SHOWN = 60
@@ -361,7 +360,7 @@ def purge(session: Session, name: str, ids: Sequence[int], state: State | None) 
         )
 
 
-def _run_on_queue(session: Session, name: str, label: str, work: Callable[[Inspector], Awaitable[T]]) -> T:
+def _run_on_queue[T](session: Session, name: str, label: str, work: Callable[[Inspector], Awaitable[T]]) -> T:
     """Run `work` on a queue, with a progress bar."""
     from ostraka._aio.queue.inspection import Inspector
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 
 from ostraka._protocol.tokens import Secret
-from ostraka._transport import Method, Response, Stream, TransportError, statuses
+from ostraka._transport import Method, Stream, TransportError, statuses
 from ostraka._transport import etcd_source_pb2 as pb
 from ostraka._transport.http2 import ForeignToken
 from ostraka._util.clock import Clock
@@ -44,8 +44,6 @@ _OTHER_REMEDY: Final = "check that this is a client URL of etcd, and read its lo
 
 _SDK_OPTIONS: Final = re.compile(r" \(set `[^)]*\)")
 """The transport's advice on TLS, which names the options for Ostraka instead of those for etcd."""
-
-_T = TypeVar("_T")
 
 
 class SourceError(Exception):
@@ -114,7 +112,7 @@ class Etcd:
         self._address = addresses[0]
         self._token: ForeignToken | None = None
 
-    async def call(self, method: Method[Response], request: Message) -> Response:
+    async def call[Response: Message](self, method: Method[Response], request: Message) -> Response:
         """Make a unary call."""
         return await self._retry(lambda address: self._unary(address, method, request, self._token))
 
@@ -141,7 +139,7 @@ class Etcd:
 
         await self._retry(attempt)
 
-    async def _retry(self, attempt: Callable[[str], Awaitable[_T]]) -> _T:
+    async def _retry[T](self, attempt: Callable[[str], Awaitable[T]]) -> T:
         """Repeat a read until it succeeds or time runs out. Every member is tried at least once."""
         retry = Retry(self.clock, _BACKOFF, limit_s=self._timeout_s)
         problems = dict[str, str]()
@@ -181,7 +179,9 @@ class Etcd:
                     raise
                 self._login = None
 
-    async def _unary(self, address: str, method: Method[Response], request: Message, token: str | None) -> Response:
+    async def _unary[Response: Message](
+        self, address: str, method: Method[Response], request: Message, token: str | None
+    ) -> Response:
         """Make one attempt. A response also sets `cluster_id`, and raises the timeout to at least `TIMEOUT_S_MIN`."""
         data = request.SerializeToString()
         response = method.parse(await self._transport.unary(address, method.path, data, self._timeout_s, token=token))

@@ -43,7 +43,7 @@ _VERIFYING_STARTS: Final = 0.85
 _ABANDONED: Final = f"{IMPORT_NAME}data that is being discarded"
 """The name under which `abandon_import` closes the shard. It distinguishes that run from a completed import."""
 
-Show = Callable[[float, str], None]
+type Show = Callable[[float, str], None]
 """Receives the completed fraction of the import, and a description of the current step."""
 
 

@@ -27,7 +27,7 @@ class Note:
     text: str
 
 
-Report = Iterable[str | bytes | Table | Note]
+type Report = Iterable[str | bytes | Table | Note]
 """A result as text. A `str` is a line for people, in the encoding of the output. Bytes are written unchanged."""
 
 

@@ -13,12 +13,10 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 from ostraka._cli.exits import SIGNAL_BASE
 from ostraka._cli.process import subreaper
-
-T = TypeVar("T")
 
 
 def _numbers(names: str) -> frozenset[int]:
@@ -99,7 +97,7 @@ class Signals:
                 if self._handlers[number] is not None:
                     signal.signal(number, self._handlers[number])
 
-    async def run(self, work: Callable[[], Awaitable[T]]) -> T | SignalExitCode:
+    async def run[T](self, work: Callable[[], Awaitable[T]]) -> T | SignalExitCode:
         """Start delivering signals and return the result of `work`, or an exit code if a signal cancels it."""
         loop = asyncio.get_running_loop()
         self._task = asyncio.current_task()

@@ -29,7 +29,7 @@ class Status(NamedTuple):
     suspended: bool
 
 
-ProcessTable = dict[Process, Status]
+type ProcessTable = dict[Process, Status]
 
 
 class ProcessTree:

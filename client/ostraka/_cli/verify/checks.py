@@ -30,7 +30,7 @@ from ostraka.checking._picture import text
 from ostraka.checking._snapshots import VersionedCall, check_snapshots
 from ostraka.checking.transactions import check_registers
 
-Result = Literal["passed", "violated", "inconclusive"]
+type Result = Literal["passed", "violated", "inconclusive"]
 
 
 class Guarantee(NamedTuple):

@@ -61,7 +61,7 @@ RETRY_S: Final = 0.5
 INCURABLE: Final = (InvalidRequest, PermissionDenied, QuotaExceeded, TooLarge, Unauthenticated)
 """The errors that end a run. Other permanent errors, such as a lost lock, concern only one step."""
 
-Step = Callable[[OpenRound, int], Awaitable[None]]
+type Step = Callable[[OpenRound, int], Awaitable[None]]
 
 
 class Options(NamedTuple):

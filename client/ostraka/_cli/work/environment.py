@@ -12,7 +12,7 @@ from click.core import ParameterSource
 from ostraka._cli.session import Session
 from ostraka._core.routing.endpoints import TLS_FILES, _settings_from_env
 
-Variables = Mapping[str, str | None]
+type Variables = Mapping[str, str | None]
 """Environment variables, with None for one that must be unset."""
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 KEYS_MAX: Final = 10_000
 """The number of keys whose abandoned writes are remembered.
@@ -17,10 +17,8 @@ KEYS_MAX: Final = 10_000
 For older keys, later writes have almost certainly made the nodes reject any delayed copy.
 """
 
-S = TypeVar("S")
 
-
-class AbandonedWrite(NamedTuple, Generic[S]):
+class AbandonedWrite[S](NamedTuple):
     """Identifies a write that was cancelled or has an unknown outcome, and one key that it may still change."""
 
     key: bytes
@@ -28,7 +26,7 @@ class AbandonedWrite(NamedTuple, Generic[S]):
     sequence: int
 
 
-class AbandonedWrites(Generic[S]):
+class AbandonedWrites[S]:
     """Tracks one client's writes that were cancelled or have an unknown outcome, indexed by key."""
 
     def __init__(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -31,8 +31,6 @@ _LEADER_CHECKS: Final = Checks(first_s=OVERDUE_S, interval_s=None)
 _LONG_POLL_CHECKS: Final = Checks(first_s=LONG_OVERDUE_S, interval_s=LONG_OVERDUE_S)
 _HEDGED_CHECKS: Final = Checks(first_s=LONG_OVERDUE_S, interval_s=RECHECK_S)
 """A read is checked for a failed node only late, because hedging usually completes it first."""
-
-Response = TypeVar("Response", bound=Message)
 
 
 class AttemptAbandoned(TransportError):
@@ -210,7 +208,7 @@ class Attempts:
 
     # -- unary calls
 
-    async def unary(
+    async def unary[Response: Message](
         self,
         method: Method[Response],
         request: Message,

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import chain, groupby
 from types import TracebackType
-from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast
+from typing import Any, Final, Self, cast
 
 from ostraka._protocol.codec import Bytes, as_bytes
 from ostraka._protocol.pacing import SCALE_MAX, BulkPacer, growing
@@ -32,12 +32,9 @@ UNBATCHED_SCALE_MAX: Final = 3
 TIMEOUT_S_MIN: Final = 0.001
 """The timeout of a request that begins at the deadline, so that it fails like any other."""
 
-Result = TypeVar("Result")
-Keys = TypeVar("Keys", bytes, list[bytes])
-ReadFirst: TypeAlias = Callable[[list[bytes], float], Awaitable[Sequence[Result]]]
+type ReadFirst[Result] = Callable[[list[bytes], float], Awaitable[Sequence[Result]]]
 """Reads keys within a timeout, and returns the results of at least the first one, in order."""
-Entry = TypeVar("Entry", bound=bytes | tuple[bytes, bytes])
-Items: TypeAlias = Mapping[Any, Bytes] | Iterable[tuple[Bytes, Bytes]]
+type Items = Mapping[Any, Bytes] | Iterable[tuple[Bytes, Bytes]]
 """The argument of `put_many`. The key type of a mapping is invariant, so it cannot be given as a union."""
 
 
@@ -95,7 +92,9 @@ def _windows(keys: Iterable[Bytes], limits: WindowSize, *, single_call: str) -> 
         yield window
 
 
-async def read_window(get: Callable[[Keys], Awaitable[Result]], keys: Iterable[Keys]) -> list[Result]:
+async def read_window[Keys: (bytes, list[bytes]), Result](
+    get: Callable[[Keys], Awaitable[Result]], keys: Iterable[Keys]
+) -> list[Result]:
     """Read keys or groups of keys concurrently, and return the results in order or raise the first error."""
     outcomes = await asyncio.gather(*map(get, keys), return_exceptions=True)
     for outcome in outcomes:
@@ -104,7 +103,7 @@ async def read_window(get: Callable[[Keys], Awaitable[Result]], keys: Iterable[K
     return cast("list[Result]", outcomes)
 
 
-class BulkRead(Generic[Result]):
+class BulkRead[Result]:
     """Reads the windows of one `get_many`."""
 
     def __init__(
@@ -130,7 +129,7 @@ class BulkRead(Generic[Result]):
         return list(chain.from_iterable(results))
 
 
-class _WindowRead(Generic[Result]):
+class _WindowRead[Result]:
     """Reads the keys of one window, and repeats the reads that time out while the window is making progress.
 
     The size of the values is unknown in advance. A window that has grown therefore gets one timeout for every
@@ -250,7 +249,7 @@ def awaiting_partial_write() -> Iterator[None]:
         _awaited.reset(before)
 
 
-class BulkWrite(PartialWrite, Generic[Entry]):
+class BulkWrite[Entry: bytes | tuple[bytes, bytes]](PartialWrite):
     """Writes the windows of one `put_many` or `delete_many`."""
 
     def __init__(

@@ -22,7 +22,7 @@ import functools
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
@@ -65,9 +65,6 @@ HANDED_OFF_S: Final = 5.0
 """The time that a node has for a write whose client does not wait. It is long enough for an election."""
 
 _logger: Final = logging.getLogger("ostraka")
-
-Result = TypeVar("Result")
-Response = TypeVar("Response", bound=Message)
 
 
 class ClusterCaller:
@@ -331,7 +328,9 @@ class ClusterCaller:
 
     # -- unary calls
 
-    async def call_any(self, method: Method[Response], request: Message, *, write: bool, timeout: float) -> Response:
+    async def call_any[Response: Message](
+        self, method: Method[Response], request: Message, *, write: bool, timeout: float
+    ) -> Response:
         """Make a unary call that any node can serve."""
         call = _AnyNodeCall(method, request, self._attempts, self._transport, self._retry_policy, write=write)
         began = self._clock.now()
@@ -344,7 +343,7 @@ class ClusterCaller:
                 raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
             raise
 
-    async def call_leader(
+    async def call_leader[Response: Message](
         self,
         method: Method[Response],
         request: Callable[[], Message],
@@ -375,7 +374,9 @@ class ClusterCaller:
         first = attempt_at(address, timeout)
         return await self._retry(first, address, attempt_at, began, timeout, write=write, key=key)
 
-    async def call_node(self, address: str, method: Method[Response], request: Message, *, timeout: float) -> Response:
+    async def call_node[Response: Message](
+        self, address: str, method: Method[Response], request: Message, *, timeout: float
+    ) -> Response:
         """Make one attempt of a read-only unary call to a specific node, which may belong to any cluster."""
         self._check_open_and_bind()
         try:
@@ -387,7 +388,7 @@ class ClusterCaller:
 
     # -- retries and timeouts
 
-    async def _retry(
+    async def _retry[Result](
         self,
         attempt: Awaitable[Result],
         address: str,
@@ -620,7 +621,7 @@ class ClusterCaller:
         await self._transport.close()
 
 
-class _AnyNodeCall(Generic[Response]):
+class _AnyNodeCall[Response: Message]:
     """Makes the attempts of one unary call that any node can serve."""
 
     def __init__(

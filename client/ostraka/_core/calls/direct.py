@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -27,7 +27,7 @@ from ostraka.v1.exchange_pb2 import ExchangeResponse, Reply
 HAND_OVER_AFTER_S: Final = 0.1
 """The time after which the loop takes over a call that has no reply. It is shorter than the timers of failover."""
 
-Sent: TypeAlias = tuple[Connection, Pending, float]
+type Sent = tuple[Connection, Pending, float]
 """A request for whose reply the event loop waits, with its connection and the time at which it was sent.
 
 It is a plain tuple, because every request creates one.

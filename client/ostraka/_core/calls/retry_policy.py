@@ -10,7 +10,7 @@ import logging
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 from ostraka._core.calls.discovery import Discovery
 from ostraka._core.calls.reconnection import Reconnection
@@ -27,7 +27,7 @@ UNREACHABLE_WARNING_S: Final = 1.0
 REPLY_MARGIN_MAX_S: Final = 0.25
 """The longest time before its deadline in which a call is not retried, because the outcome could become unknown."""
 
-Decision: TypeAlias = float | OstrakaError
+type Decision = float | OstrakaError
 """The router's reaction to a failure: the seconds to wait before a retry, or the exception that ends the call."""
 
 _logger: Final = logging.getLogger("ostraka")

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from ostraka.errors import DeadlineExceeded, OstrakaError, OutcomeUnknown
 from ostraka.v1.common_pb2 import DEADLINE
-
-T = TypeVar("T")
 
 PREPARING_TIMEOUT_S: Final = 20.0
 """The least timeout of a request once its split is known to take long.
@@ -24,7 +22,7 @@ def is_preparing(error: OstrakaError) -> bool:
     return isinstance(error, DeadlineExceeded) and error.detail.reason == DEADLINE and error.detail.retry_after_ms > 0
 
 
-async def repeat_while_preparing(send: Callable[[float], Awaitable[T]], timeout_s: float) -> T:
+async def repeat_while_preparing[T](send: Callable[[float], Awaitable[T]], timeout_s: float) -> T:
     """Repeat an idempotent request for as long as the nodes report that they are preparing a split for it.
 
     `send` gets the timeout of each attempt, which is `timeout_s` at first.

@@ -19,14 +19,13 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from ostraka._util import main_hub
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer
 
-Method = TypeVar("Method", bound=Callable[..., Awaitable[Any]])
 
 _API: Final = "opentelemetry.trace"
 _OPERATION: Final = "_ostraka_operation"
@@ -45,7 +44,7 @@ def _is_available() -> bool:
 _IS_AVAILABLE: Final = _is_available()
 
 
-def traced(operation: str) -> Callable[[Method], Method]:
+def traced[Method: Callable[..., Awaitable[Any]]](operation: str) -> Callable[[Method], Method]:
     """Return a decorator that records a span named `operation` for each call of a coroutine function."""
 
     def decorate(method: Method) -> Method:
@@ -76,7 +75,7 @@ def operations_of(kind: type) -> dict[str, str]:
     return operations
 
 
-def untraced(method: Method) -> Method:
+def untraced[Method: Callable[..., Awaitable[Any]]](method: Method) -> Method:
     """Return the function behind a `traced` one, for a call that is part of another call's span."""
     return getattr(method, "__wrapped__", method)
 

@@ -7,7 +7,7 @@ import math
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from ostraka._core.leases.held import HeldLease
 from ostraka._core.leases.lease import RETRY_PAUSE_S, WAIT_S, Leasing
@@ -15,8 +15,6 @@ from ostraka._protocol.codec import ms_of
 from ostraka.errors import DeadlineExceeded, NoLeader, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireResponse
-
-Won = TypeVar("Won")
 
 SLACK_S: Final = 0.25
 """The time by which a request to acquire a lock may exceed the caller's `blocking_timeout`."""
@@ -36,7 +34,7 @@ async def release(leasing: Leasing, name: bytes, owner: int, reason: str = "", t
     return reply.release.released
 
 
-class Acquisition(ABC, Generic[Won]):
+class Acquisition[Won](ABC):
     """Sends and retries the requests for one call that needs a lock. A subclass defines what an attempt does.
 
     Each attempt uses a new owner id (the id of the lock's holder or waiter), because the cluster may be about to remove
@@ -101,7 +99,7 @@ class Acquisition(ABC, Generic[Won]):
     async def _attempt(self) -> Won | None:
         """Make one attempt, which begins while this call has no owner id. Return None if it did not succeed."""
 
-    def _report(self, failure: OstrakaError | None) -> None:
+    def _report(self, failure: OstrakaError | None) -> None:  # noqa: B027  # Overriding it is optional.
         """Record the error after which a request is retried, or None when a request has succeeded."""
 
     def _request_s(self) -> float:

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from ostraka._core.leases.validity import PendingTtl, Validity
 
 USABLE_SHARE_MIN: Final = 0.5
 """A new lease, lock or claim is renewed before use if less than this fraction of its TTL is known to remain."""
 
-CopyName: TypeAlias = tuple[int, bytes]
+type CopyName = tuple[int, bytes]
 """Identifies a copy, by the lease's id and a key in the copy's shard."""
 
 

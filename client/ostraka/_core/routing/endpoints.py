@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from urllib.parse import parse_qsl
 
 from ostraka._protocol import tokens
@@ -41,7 +41,7 @@ _TOKEN_OPTIONS: Final = frozenset(("token", "token_file"))
 _SECURE: Final = re.compile("(ostrakas|https|grpcs)://", re.IGNORECASE)
 _URL: Final = re.compile(r"(?P<scheme>ostrakas?)://(?P<endpoints>[^/?#]*)/?(?:\?(?P<options>[^#]*))?", re.IGNORECASE)
 
-File: TypeAlias = str | os.PathLike[str]
+type File = str | os.PathLike[str]
 
 
 class Settings(NamedTuple):

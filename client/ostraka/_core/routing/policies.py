@@ -15,13 +15,13 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from ostraka._core.routing.endpoints import checked
 from ostraka.balancing import EXPIRY_S, Endpoint, Policy
 
-Name: TypeAlias = Literal["round_robin", "random", "weighted", "least_loaded"]
-Balancer: TypeAlias = Name | Mapping[str, float] | Policy
+Name = Literal["round_robin", "random", "weighted", "least_loaded"]
+type Balancer = Name | Mapping[str, float] | Policy
 """The `balancer` argument of a client: a policy's name, a weight for each endpoint ("host:port"), or a policy."""
 
 DEFAULT_WEIGHT: Final = 1.0

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from google.protobuf.message import Message
 
@@ -28,7 +28,7 @@ from ostraka._core.routing.router import Router
 from ostraka._core.state import loops
 from ostraka._core.state.lifecycle import Watching
 from ostraka._protocol.codec import Duration, seconds_of
-from ostraka._transport import Method, Response, Transport
+from ostraka._transport import Method, Transport
 from ostraka._transport.credentials import WithToken, without_token
 from ostraka._transport.grpc import GrpcTransport
 from ostraka._util import process
@@ -40,8 +40,6 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 
 BACKOFF: Final = Backoff(0.1)
 """The pause before a change of the cluster is retried, or before the list of shards is requested again."""
-
-State = TypeVar("State")
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,13 +120,13 @@ class Core:
         """Send a command that is safe to repeat to the leader of the key's shard, and return its successful reply."""
         return await self.caller.call(command.SerializeToString(), key, write=False, timeout=self.seconds(timeout))
 
-    async def call(
+    async def call[Response: Message](
         self, method: Method[Response], request: Message, timeout: Duration | None = None, *, write: bool = False
     ) -> Response:
         """Call an RPC at any node. With `write`, an attempt that gets no response raises OutcomeUnknown."""
         return await self.caller.call_any(method, request, write=write, timeout=self.seconds(timeout))
 
-    async def record(
+    async def record[Response: Message](
         self,
         method: Method[Response],
         request: Message,
@@ -152,7 +150,7 @@ class Core:
                 # The error describes only the last attempt, and an earlier one may have been applied.
                 raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
 
-    def state_of(self, owner: object, create: Callable[[], State]) -> State:
+    def state_of[State](self, owner: object, create: Callable[[], State]) -> State:
         """Return the state that `owner` has on this core, which `create` makes on first use.
 
         An object that works on any event loop keeps its tasks and futures here. They must not reference `owner`.

@@ -22,7 +22,7 @@ import weakref
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ostraka._core.calls.write_sessions import CLOSE_TIMEOUT_S
 from ostraka._core.state import loops
@@ -33,7 +33,6 @@ from ostraka._util.waiting import within
 OTHER_LOOP_WAIT_S: Final = 6 * CLOSE_TIMEOUT_S
 """The time for which `close` waits for the loops of other threads. One of them may be waiting for the caller."""
 
-Result = TypeVar("Result")
 
 _closing: Final = Background()
 
@@ -67,7 +66,7 @@ class Cores:
             return self.latest
         return self._core_of(loop) or self._bind(loop)
 
-    async def run_from_any_loop(self, call: Coroutine[Any, Any, Result]) -> Result:
+    async def run_from_any_loop[Result](self, call: Coroutine[Any, Any, Result]) -> Result:
         """Await a call of this client. If the client is pinned to another event loop, the call runs there."""
         loop = self.latest.caller.loop if self.is_pinned else None
         if loop is None or loop is asyncio.get_running_loop():

@@ -71,8 +71,9 @@ def discard_tasks(loop: asyncio.AbstractEventLoop) -> None:
     asyncio._set_running_loop(None)  # Their cleanup code must not start anything on the caller's loop.
     try:
         for task in _own_tasks(loop):
-            with suppress(Exception):  # Cleanup code fails where it needs the loop.
-                task.get_coro().close()
+            if (coroutine := task.get_coro()) is not None:
+                with suppress(Exception):  # Cleanup code fails where it needs the loop.
+                    coroutine.close()
     finally:
         asyncio._set_running_loop(running)
 

@@ -5,24 +5,21 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from typing import Any, NoReturn, Protocol, TypeVar, cast
-
-Item = TypeVar("Item")
-_Item_co = TypeVar("_Item_co", covariant=True)
+from typing import Any, NoReturn, Protocol, cast
 
 
-class Walk(Protocol[_Item_co]):
+class Walk[Item](Protocol):
     """A list that is read in steps."""
 
     @property
     def ended(self) -> bool:
         """Whether all items have been returned."""
 
-    async def step(self) -> Sequence[_Item_co]:
+    async def step(self) -> Sequence[Item]:
         """Return the next items, of which there may be none."""
 
 
-class Items(AsyncIterator[Item]):
+class Items[Item](AsyncIterator[Item]):
     """Iterates over the first `limit` items of a walk.
 
     Unlike a generator, it continues after an error, instead of ending as if the list were complete.
@@ -53,7 +50,7 @@ class Items(AsyncIterator[Item]):
         return self.unread.popleft()
 
 
-class BlockingItems(Iterator[Item]):
+class BlockingItems[Item](Iterator[Item]):
     """Iterates over `Items` on another thread. `run` executes a coroutine on the client's event loop."""
 
     def __init__(self, run: Callable[[Coroutine[Any, Any, bool]], bool], items: AsyncIterator[Item]) -> None:

@@ -9,7 +9,7 @@ from ostraka._protocol.position import Position
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 
-Span = tuple[bytes, bytes | None]
+type Span = tuple[bytes, bytes | None]
 """The key range [start, end). An end of None is unbounded."""
 
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from ostraka.errors import Compacted
 from ostraka.v1.common_pb2 import Position
 
-Part = tuple[bytes, bytes, int]
+type Part = tuple[bytes, bytes, int]
 """The keys `[start, end)` and their revision. An end of b"" means unbounded."""
 
 

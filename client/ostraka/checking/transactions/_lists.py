@@ -50,7 +50,7 @@ class _Lists:
         # The longest read of a key gives the order of its versions.
         for key, seen in self._longest.items():
             writers = [self._writes.writer(key, value) for value in seen.values]
-            self._versions.orders[key] = list(map(Version, seen.values, writers))
+            self._versions.orders[key] = list(map(Version, seen.values, writers, strict=False))
             self._anomalies += self._element_anomalies(seen, writers)
 
         for seen in self._reads:

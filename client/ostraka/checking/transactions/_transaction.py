@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from ostraka._util.public import public
 from ostraka.checking._calls import Recorded
 
-Key: TypeAlias = Hashable
-Value: TypeAlias = Hashable
+type Key = Hashable
+type Value = Hashable
 
 _VALUES_SHOWN = 8
 
@@ -74,7 +73,7 @@ class ReadValue:
         return f"read {self.key!r} -> {self.value!r}" + ("" if self.revision is None else f" at {self.revision}")
 
 
-Step: TypeAlias = Append | ReadList | Write | ReadValue
+type Step = Append | ReadList | Write | ReadValue
 
 
 @public("ostraka.checking.transactions")

@@ -25,16 +25,13 @@ The test that supplies the order has these duties:
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ostraka._util.public import public
 from ostraka.checking._calls import Outcome
 from ostraka.checking.witness._model import Model
 from ostraka.checking.witness._observation import Observation
 from ostraka.checking.witness._violation import WitnessViolation, brief
-
-Request = TypeVar("Request")
-Answer = TypeVar("Answer")
 
 # The numbers of the rules above, which `WitnessViolation.rule` reports.
 _APPLIED_AS_REQUESTED = 1
@@ -44,7 +41,7 @@ _CURRENT_READ = 4
 
 
 @public("ostraka.checking.witness")
-class Decided(NamedTuple, Generic[Request]):
+class Decided[Request](NamedTuple):
     """One entry in the sequence of write commands that the store applied, which is the input of `check_witness`.
 
     Omit commands that were rejected when applied, because they had no effect.
@@ -55,7 +52,7 @@ class Decided(NamedTuple, Generic[Request]):
     """The index of the recorded client call that sent this command, or None if no recorded call sent it."""
 
 
-def check_witness(
+def check_witness[Request, Answer](
     model: Model[Request, Answer],
     observations: Sequence[Observation[Request, Answer]],
     decided: Sequence[Decided[Request]],
@@ -83,7 +80,7 @@ class _Event(NamedTuple):
     number: int
 
 
-class _Check(Generic[Request, Answer]):
+class _Check[Request, Answer]:
     """One run of `check_witness`. A call is identified by its `number`, which is its index in `observations`."""
 
     def __init__(

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ostraka._util.public import public
 
-Request = TypeVar("Request", contravariant=True)
-Answer = TypeVar("Answer")
-
 
 @public("ostraka.checking.witness")
-class Model(Protocol[Request, Answer]):
+class Model[Request, Answer](Protocol):
     """A sequential model of a store that keeps all past states. State i is the state after i commands."""
 
     def is_read(self, request: Request, /) -> bool:

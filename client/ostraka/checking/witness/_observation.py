@@ -4,18 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Generic, TypeVar
 
 from ostraka._util.public import public
 from ostraka.checking._calls import OpenCall, Outcome, Recorded, Stamps
 
-Request = TypeVar("Request")
-Answer = TypeVar("Answer")
-
 
 @public("ostraka.checking.witness")
 @dataclass(frozen=True)  # With slots, `Observation[Request, Answer](...)` fails on Python 3.11.
-class Observation(Recorded, Generic[Request, Answer]):
+class Observation[Request, Answer](Recorded):
     """One recorded client call, with its request and result, as input for `check_witness`.
 
     Requests and results use the types of the reference model, such as `Keyspace`, and are compared by value.
@@ -33,7 +29,7 @@ class Observation(Recorded, Generic[Request, Answer]):
 
 
 @public("ostraka.checking.witness")
-class OpenObservation(OpenCall[Observation[Request, Answer]]):
+class OpenObservation[Request, Answer](OpenCall[Observation[Request, Answer]]):
     """Records one client call. Use it in a `with` block that ends by calling `ok`, `failed` or `unknown`."""
 
     def ok(self, answer: Answer, *, at: int | None = None) -> None:
@@ -50,7 +46,7 @@ class OpenObservation(OpenCall[Observation[Request, Answer]]):
 
 
 @public("ostraka.checking.witness")
-class Observations(Generic[Request, Answer]):
+class Observations[Request, Answer]:
     """Records client calls and their results, as input for `check_witness`.
 
     Any number of tasks on one event loop may share the recorder. It is not thread-safe.

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from ostraka._util.public import public
 from ostraka.checking._text import encoded
 
-Field: TypeAlias = Literal["value", "version", "create_revision", "mod_revision"]
-Operator: TypeAlias = Literal["==", "!=", ">", "<"]
+type Field = Literal["value", "version", "create_revision", "mod_revision"]
+type Operator = Literal["==", "!=", ">", "<"]
 
 
 @public("ostraka.checking.witness")
@@ -127,8 +127,8 @@ class Done:
     answers: tuple[Answer, ...]
 
 
-Request: TypeAlias = Get | Range | Count | Put | Delete | Txn
-Answer: TypeAlias = Row | tuple[Row, ...] | int | Changed | Done | None
+Request = Get | Range | Count | Put | Delete | Txn
+Answer = Row | tuple[Row, ...] | int | Changed | Done | None
 
 
 def just_after(key: bytes | str) -> bytes:

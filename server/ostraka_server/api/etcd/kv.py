@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -27,9 +27,7 @@ from ostraka_server.wire import etcd_pb2 as etcd
 LARGE_READ_ATTEMPTS = 3
 """How often a large read of the current state is started if compactions keep discarding the revision that it reads."""
 
-_T = TypeVar("_T")
-_M = TypeVar("_M", bound=Message)
-_Response: TypeAlias = _M | Parted[_M]
+type _Response[_M: Message] = _M | Parted[_M]
 
 
 class KvService:
@@ -265,7 +263,7 @@ class KvService:
             raise Known.REQUEST_TOO_LARGE.error()
 
 
-async def _retry_after_compactions(read: Callable[[], Awaitable[_T | None]]) -> _T:
+async def _retry_after_compactions[T](read: Callable[[], Awaitable[T | None]]) -> T:
     """Return the result of `read`. None means that a compaction has discarded its revision, so it is repeated."""
     for _ in range(LARGE_READ_ATTEMPTS):
         response = await read()

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from ostraka._util.clock import Timer
 from ostraka_server.api.etcd.changes import LEADERLESS_S, outage_error
@@ -16,8 +16,8 @@ from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 
 CHECK_INTERVAL_S: Final = 1.0
 
-_Fail: TypeAlias = Callable[[EtcdError], None]
-_Run: TypeAlias = Callable[[Any, EtcdRpc], AsyncGenerator[Any]]
+type _Fail = Callable[[EtcdError], None]
+type _Run = Callable[[Any, EtcdRpc], AsyncGenerator[Any]]
 
 
 class LeaderCheck:

@@ -5,17 +5,15 @@ from __future__ import annotations
 import heapq
 from collections.abc import AsyncIterator, Iterable
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from ostraka._util.clock import next_turn
 
 ROWS_PER_ITERATION = 4096
 """The number of rows that one iteration of the event loop translates, sorts or merges. That takes up to 20 ms."""
 
-_T = TypeVar("_T")
 
-
-async def in_parts(rows: Iterable[_T]) -> AsyncIterator[list[_T]]:
+async def in_parts[T](rows: Iterable[T]) -> AsyncIterator[list[T]]:
     """Yield the rows in non-empty parts, and pause after each full one."""
     rest = iter(rows)
     while part := list(islice(rest, ROWS_PER_ITERATION)):
@@ -31,7 +29,7 @@ async def merged(runs: list[list[Any]]) -> list[list[Any]]:
     return parts
 
 
-async def discard(runs: list[list[_T]]) -> None:
+async def discard[T](runs: list[list[T]]) -> None:
     """Empty a list of runs in steps, because freeing millions of rows also takes long."""
     rows = 0
     while runs:

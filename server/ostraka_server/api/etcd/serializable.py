@@ -9,7 +9,7 @@ A compaction has no revision, so a follower may briefly serve the history that i
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka_server.api.etcd.errors import EtcdError
@@ -25,10 +25,9 @@ class _Response(Protocol):
     def header(self) -> ResponseHeader: ...
 
 
-_R = TypeVar("_R", bound=_Response)
-
-
-async def including_own_writes(keyspace: Keyspace, read: Callable[[int], Awaitable[_R]], rpc: EtcdRpc) -> _R:
+async def including_own_writes[R: _Response](
+    keyspace: Keyspace, read: Callable[[int], Awaitable[R]], rpc: EtcdRpc
+) -> R:
     """Return the result of a serializable read that is not older than any earlier response of this node.
 
     `read` takes the native `min_revision`. If no leader responds, the older result is returned, because clients choose

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from ostraka._util.background import Background, ignore_outcome, shielded
 from ostraka._util.waiting import Retry
@@ -31,8 +31,6 @@ DEFAULT_TTL_S: Final = 60
 
 OUTAGE_S_MAX: Final = 30.0
 """How long a request on behalf of a waiter is retried while the shard is unavailable."""
-
-_T = TypeVar("_T")
 
 
 class Ownership(NamedTuple):
@@ -202,7 +200,7 @@ class Waiters:
                 request = etcd.TxnRequest(compare=[unchanged], success=[delete])
                 await self.retry(partial(self._kv.txn, request), EtcdRpc())
 
-    async def retry(self, attempt: Callable[[EtcdRpc], Awaitable[_T]], rpc: EtcdRpc) -> _T:
+    async def retry[T](self, attempt: Callable[[EtcdRpc], Awaitable[T]], rpc: EtcdRpc) -> T:
         """Repeat an idempotent request during an outage, for up to `OUTAGE_S_MAX`.
 
         Each attempt has the default timeout instead of the deadline of `rpc`, which may wait for much longer.

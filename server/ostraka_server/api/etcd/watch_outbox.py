@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final
 
 from ostraka_server.api.etcd.large.memory import MemoryReservation
 from ostraka_server.api.etcd.large.parts import Parted
@@ -17,24 +17,22 @@ QUEUED_BYTES_MAX: Final = 4 << 20
 RESPONSE_OVERHEAD_BYTES: Final = 500
 """The estimated memory of a queued response, apart from its encoded size."""
 
-Response: TypeAlias = etcd.WatchResponse | Parted[etcd.WatchResponse]
+Response = etcd.WatchResponse | Parted[etcd.WatchResponse]
 
-_W = TypeVar("_W")
-"""The type of a watch, which the outbox only passes on."""
 
-_Queued: TypeAlias = tuple[_W | None, Response, int]
+type _Queued[_W] = tuple[_W | None, Response, int]
 """A watch, its response, and the response's estimated memory in bytes. The watch is None for the stream as a whole.
 
 It is a plain tuple, because a named one costs an additional call for each response of each watch.
 """
 
 
-class WatchOutbox(Generic[_W]):
+class WatchOutbox[W]:
     """The unsent responses of a stream, in order, each with the watch to which it belongs."""
 
     def __init__(self, backlog: ResponseBacklog | None) -> None:
         self.backlog = backlog
-        self._queue: deque[_Queued[_W] | MemoryReservation] = deque()
+        self._queue: deque[_Queued[W] | MemoryReservation] = deque()
         """A reservation follows the responses whose memory it covers."""
         self._is_discarded = False
         self._size_bytes = 0
@@ -54,7 +52,7 @@ class WatchOutbox(Generic[_W]):
             return self._size_bytes > 0
         return self._size_bytes >= QUEUED_BYTES_MAX
 
-    def add(self, watch: _W | None, response: Response, size: int | None = None) -> None:
+    def add(self, watch: W | None, response: Response, size: int | None = None) -> None:
         """Queue a response. `size` is its encoded size, if that is known."""
         if size is None:
             size = response.size if isinstance(response, Parted) else response.ByteSize()
@@ -96,7 +94,7 @@ class WatchOutbox(Generic[_W]):
             self._drained.clear()
             await self._drained.wait()
 
-    async def take(self) -> tuple[_W | None, Response]:
+    async def take(self) -> tuple[W | None, Response]:
         """Return the next response. The previous one must have been sent."""
         # Find the next entry that is a response. The reservations before it cover responses that have been sent.
         while True:

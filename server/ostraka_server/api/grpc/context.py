@@ -14,7 +14,7 @@ from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.unsent import ResponseBacklog
 
-Metadata = Iterable[tuple[str, str | bytes]]
+type Metadata = Iterable[tuple[str, str | bytes]]
 
 
 class Context(Protocol):

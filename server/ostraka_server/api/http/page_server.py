@@ -32,7 +32,7 @@ CONNECTIONS_MAX: Final = 64
 
 _END_OF_HEAD: Final = b"\r\n\r\n"
 
-Handler = Callable[[], Page | Awaitable[Page]]
+type Handler = Callable[[], Page | Awaitable[Page]]
 
 
 class Restricted(NamedTuple):

@@ -62,7 +62,7 @@ _KEEPALIVE_IDLE_S = 10
 _KEEPALIVE_INTERVAL_S = 1
 """These options detect within 15 s that the host of an idle watch has disappeared."""
 
-Headers = Sequence[tuple[str, str]]
+type Headers = Sequence[tuple[str, str]]
 
 log = logging.getLogger("ostraka.http")
 

@@ -33,7 +33,7 @@ NUMBER_MAX: Final = 2**31 - 1
 DEFAULT_WINDOW_BYTES: Final = 65_535
 DEFAULT_FRAME_BYTES: Final = 16_384
 
-Headers = list[tuple[bytes, bytes]]
+type Headers = list[tuple[bytes, bytes]]
 
 
 class ErrorCode(IntEnum):

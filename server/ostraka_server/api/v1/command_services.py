@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator
 from random import Random
-from typing import TypeVar
 
 from ostraka._protocol.feed.cursor import check_same_cluster
 from ostraka._protocol.key_ranges import SMALLEST_KEY
@@ -37,8 +36,6 @@ from ostraka_server.gateway.unary import acquire, execute, observe
 
 ID_BITS = 63
 """The number of bits in an id that the node generates, so that it also fits in a signed 64-bit integer."""
-
-Response = TypeVar("Response")
 
 
 class _CommandService:
@@ -265,7 +262,7 @@ async def _reply_or_abort(context: Context, reply: Reply) -> Reply:
     return reply
 
 
-async def _response_or_abort(context: Context, result: Response | Reply) -> Response:
+async def _response_or_abort[Response](context: Context, result: Response | Reply) -> Response:
     """Return `result` if it is a response. A `Reply` always carries an error, which aborts the RPC."""
     if isinstance(result, Reply):
         await abort(context, result.error)

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from ostraka_server.disk.advice import REPLACE_NODE
 from ostraka_server.values import NO_BALLOT, Ballot
 
-DamageKind = Literal["entry", "footer", "batch", "mark", "header", "segment"]
+type DamageKind = Literal["entry", "footer", "batch", "mark", "header", "segment"]
 
 _LISTED_MAX = 4
 """The number of damaged parts that an error message lists."""

@@ -104,7 +104,7 @@ def check_columns(columns: Sequence[tuple[Any, ...]], store_name: str, *, with_v
 def check_order(keys: Sequence[Any], store_name: str) -> None:
     """Raise DamagedStore unless a table's keys strictly increase. Otherwise a lookup could miss a row."""
     try:
-        if all(map(lt, keys, islice(keys, 1, None))):
+        if all(map(lt, keys, islice(keys, 1, None), strict=False)):
             return
     except TypeError:  # Corruption can also change the type of a column value.
         pass
@@ -112,7 +112,7 @@ def check_order(keys: Sequence[Any], store_name: str) -> None:
 
 
 def _crcs(keys: Iterable[bytes], numbers: Iterable[Iterable[int]], value_crcs: Iterable[int]) -> Iterator[int]:
-    return map(crc32, map(pack_numbers, *numbers, value_crcs), map(crc32, keys))
+    return map(crc32, map(pack_numbers, *numbers, value_crcs, strict=False), map(crc32, keys), strict=False)
 
 
 RECORD_COLUMNS: Final = "name, value, crc"

@@ -14,13 +14,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from math import ceil
 from operator import itemgetter
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from ostraka_server.disk.store.blocks import ROW_BYTES
 from ostraka_server.disk.store.past import MERGED_BYTES_MAX
 from ostraka_server.values import END, KEY, VALUE, PastFields
-
-T = TypeVar("T")
 
 PARTS_MAX: Final = 256
 """The number of parts above which the small ones are merged."""
@@ -68,7 +66,7 @@ def parts_of_stale(buckets: Iterable[tuple[int, int]], revision: int) -> Iterato
         yield HistoryPart(min(last_revision, revision), size)
 
 
-def _slices(rows: Sequence[T]) -> Iterator[Sequence[T]]:
+def _slices[T](rows: Sequence[T]) -> Iterator[Sequence[T]]:
     """Divide `rows` into at most `FLUSH_PARTS` slices."""
     step = max(1, ceil(len(rows) / FLUSH_PARTS))
     return (rows[first : first + step] for first in range(0, len(rows), step))

@@ -26,7 +26,7 @@ from ostraka_server.disk.store.row_scans import RowScanner
 from ostraka_server.disk.store.schema import Totals, read_applied_slot, read_state
 from ostraka_server.disk.store.statements import prefix_end, reading, select_integer
 
-Progress = Generator[float, None, None]
+type Progress = Generator[float]
 """A verification that yields the share of its work that is done. It ends without an error if the store is intact."""
 
 _STEP_ROWS = 2048

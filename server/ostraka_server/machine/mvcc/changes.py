@@ -14,12 +14,12 @@ from typing import NamedTuple
 
 from ostraka_server.values import END, KEY, VALUE, PastFields, Row
 
-KeyChange = tuple[int, bytes, Row | None, PastFields | None]
+type KeyChange = tuple[int, bytes, Row | None, PastFields | None]
 """The revision, the key, the new row (None for a delete) and the previous row (None for a new key).
 
 This is a plain tuple for speed, because every put to a watched shard creates one."""
 
-Place = tuple[int, bytes]
+type Place = tuple[int, bytes]
 """The revision and the key of a change, which determine its order."""
 
 CHANGE_OVERHEAD_BYTES = 200

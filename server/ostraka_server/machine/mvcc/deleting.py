@@ -13,7 +13,7 @@ Rule 4. The limits of `prev_kv` count the rows of range deletes. Single keys cou
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import DeleteRequest
@@ -32,8 +32,6 @@ from ostraka_server.machine.mvcc.stepwise import Steps, in_parts
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.values import END, KEY, ORDER_KEY, Bounds, Row
-
-T = TypeVar("T")
 
 DELETE_KEYS_MAX = 300_000
 """The maximum number of keys in one delete, in all deletes of a transaction, or in one lease, from level 11 on."""
@@ -266,7 +264,7 @@ class Deleter:
         return changed
 
 
-def in_lease_steps(items: Iterable[T], work: Callable[[list[T]], object]) -> Steps[None]:
+def in_lease_steps[T](items: Iterable[T], work: Callable[[list[T]], object]) -> Steps[None]:
     """Call `work` with as many leases or attached keys at a time as one step can change."""
     return in_parts(items, _lease_step_keys(), work)
 
@@ -282,7 +280,7 @@ def _lease_step_keys() -> int:
     return STEP_KEYS // 2 + 1
 
 
-def _parts(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+def _parts[T](items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     return (items[first : first + size] for first in range(0, len(items), size))
 
 

@@ -37,7 +37,7 @@ from ostraka_server.peers.connection import NotAdmitted
 from ostraka_server.shard.group import Group
 from ostraka_server.wire import replica_pb2 as wire
 
-Deliver = Callable[[NodeRecord, Sequence[bytes]], None]
+type Deliver = Callable[[NodeRecord, Sequence[bytes]], None]
 """Receives the replica messages from a node."""
 
 

@@ -15,7 +15,7 @@ COPIES_MAX = 2
 TURN_S = 15.0
 """A copy that makes no progress for this long moves to the end of the queue."""
 
-Copy = Callable[[], object]
+type Copy = Callable[[], object]
 """Identifies a copy, and is called when its turn has come."""
 
 

@@ -80,7 +80,7 @@ class _Timeout(Enum):
     """No message has arrived for `STALLED_S` during a transfer."""
 
 
-_Event = tuple[ReplicaId, Delivery] | _Timeout
+type _Event = tuple[ReplicaId, Delivery] | _Timeout
 """A message with its sender, or a timeout."""
 
 

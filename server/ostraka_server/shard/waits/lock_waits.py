@@ -33,7 +33,7 @@ ABSENT_S = 3.0
 EVICTED_MAX = 500
 """The maximum number of waiters that one log entry evicts."""
 
-Waiter = tuple[bytes, int]
+type Waiter = tuple[bytes, int]
 """Identifies a client that waits for a lock: the lock's name and the client's owner id."""
 
 _UNWATCHED_CHANGES = (LockChangeKind.QUEUED, LockChangeKind.LEFT, LockChangeKind.CONFIRMED)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.machine.txn.staging import name_of
 
-Timestamp = tuple[float, bytes]
+type Timestamp = tuple[float, bytes]
 """The time at which a transaction began, and its attempt's name to break ties. The older attempt has priority."""
 
 _YOUNGEST: Timestamp = (inf, b"")

@@ -9,19 +9,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ostraka_server.commands.bounds import after_prefix
 
-Range = tuple[bytes, bytes | None]
+type Range = tuple[bytes, bytes | None]
 """The keys `[start, end)`, where an end of None means unbounded."""
 
-T = TypeVar("T")
-Change = TypeVar("Change", bound=tuple[Any, ...])
-"""A tuple whose second element is a key."""
 
-
-class RangeIndex(Generic[T]):
+class RangeIndex[T]:
     """Holds items, each with a key range. Items with equal ranges are matched together."""
 
     def __init__(self) -> None:
@@ -66,7 +62,7 @@ class RangeIndex(Generic[T]):
         if not self._lengths[len(prefix)]:
             del self._lengths[len(prefix)]
 
-    def match(self, changes: Iterable[Change]) -> list[tuple[list[T], list[Change]]]:
+    def match[Change: tuple[Any, ...]](self, changes: Iterable[Change]) -> list[tuple[list[T], list[Change]]]:
         """Return the items and the changes of each range that contains some of the changed keys."""
         matched: dict[Range, list[Change]] = {}
         singles = self._singles

@@ -129,7 +129,7 @@ ENDINGS = (
     overflow_the_response_window,
     exceed_the_request_window,
 )
-Case = tuple[str, str, float, Callable[[Stream], None]]
+type Case = tuple[str, str, float, Callable[[Stream], None]]
 """A method, the name of a request, one of `SENT_SHARES`, and an ending."""
 
 

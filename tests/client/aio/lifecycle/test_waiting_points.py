@@ -28,7 +28,7 @@ MODULES = {
 """The modules whose lines distinguish the points."""
 
 
-Confirmed = Callable[[], bool]
+type Confirmed = Callable[[], bool]
 """Returns whether the result that a call has confirmed still holds."""
 
 

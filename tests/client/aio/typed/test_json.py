@@ -9,7 +9,7 @@ import traceback
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Literal
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -21,8 +21,6 @@ from pydantic.alias_generators import to_camel
 from ostraka import InvalidValue, Permanent
 from ostraka._aio.typed.codec import Codec
 from tests.client.aio.typed.views import read, typed
-
-Content = TypeVar("Content")
 
 
 @dataclass
@@ -79,7 +77,7 @@ class Computed(BaseModel):
         return self.at.year
 
 
-class Box(BaseModel, Generic[Content]):
+class Box[Content](BaseModel):
     content: Content
     note: str | None = Field(None, exclude=True)
     _hits: int = PrivateAttr(0)
@@ -252,7 +250,7 @@ def test_a_custom_codec_replaces_json():
 
 @dataclass
 class Incomplete:
-    part: "Undefined"  # noqa: F821
+    part: Undefined  # noqa: F821
 
 
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, "users/", User("Ada"), Incomplete])

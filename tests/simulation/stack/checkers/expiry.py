@@ -35,7 +35,7 @@ SAMPLE_S = 0.05
 
 EXPIRED = "leases expired without traffic"
 
-Change = Callable[[Cluster, Sequence[bytes], Random], Awaitable[None]]
+type Change = Callable[[Cluster, Sequence[bytes], Random], Awaitable[None]]
 """Gives the shards of these keys new leaders, without a request that names one of the keys."""
 
 

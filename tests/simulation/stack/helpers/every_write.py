@@ -24,7 +24,7 @@ EMPTY = b"~"
 WRITES = {name for name, spec in SPECS.items() if not spec.internal and spec.read_only is not always}
 """The kinds of command with which a client can change a shard."""
 
-Fields = dict[str, Any]
+type Fields = dict[str, Any]
 
 
 def _operations(key: bytes) -> dict[str, Fields]:

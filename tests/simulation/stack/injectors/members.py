@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TypeVar
 
 from ostraka.errors import ChangeIncomplete, ChangeRejected, NoSuchNode, NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import ChangeResponse
@@ -27,8 +26,7 @@ from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.tiers.plan import StackPlan
 from tests.simulation.violation import Violation
 
-PlanT = TypeVar("PlanT", bound=StackPlan)
-Request = Callable[[SimulatedClient], Awaitable[ChangeResponse]]
+type Request = Callable[[SimulatedClient], Awaitable[ChangeResponse]]
 
 MEAN_INTERVALS_S = 0.7, 2.0, 4.0
 EXTRA_HOSTS = 2
@@ -44,7 +42,7 @@ CANCEL_AFTER_S = 10.0
 """After the faults, a removal is cancelled if it has waited this long for a lost node to take its votes."""
 
 
-def with_changes(plan: PlanT) -> PlanT:
+def with_changes[PlanT: StackPlan](plan: PlanT) -> PlanT:
     """Return the plan with membership changes. Its other faults keep their numbers."""
     if Fault.MEMBERSHIP in plan.faults:
         return plan

@@ -32,7 +32,7 @@ SUDDEN = (Fault.CRASH, Fault.LOST_STORE)
 """The faults that make nodes reopen their data and install snapshots."""
 INTERVAL_S = 2.5
 
-RunAll = Callable[[Callable[[StackPlan], Outcome], Iterable[StackPlan]], Iterable[Outcome]]
+type RunAll = Callable[[Callable[[StackPlan], Outcome], Iterable[StackPlan]], Iterable[Outcome]]
 """Either `map`, or the `map` of a process pool."""
 
 

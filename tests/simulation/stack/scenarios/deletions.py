@@ -20,7 +20,7 @@ PARENT = FIRST_GROUP
 SLOW_COPY = 4000.0
 """This slowness makes the copy of a child shard's store take seconds."""
 
-Script = Callable[[Cluster, SimulatedClient, Host, Host], Coroutine[Any, Any, None]]
+type Script = Callable[[Cluster, SimulatedClient, Host, Host], Coroutine[Any, Any, None]]
 """Gets a follower of the first shard, and the node that has no replica of it."""
 
 

@@ -60,7 +60,7 @@ class Outcome(Enum):
     UNKNOWN = auto()
 
 
-Writer = Callable[[bytes, float], Awaitable[Outcome]]
+type Writer = Callable[[bytes, float], Awaitable[Outcome]]
 
 
 @dataclass(frozen=True)

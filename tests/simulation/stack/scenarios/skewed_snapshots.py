@@ -53,7 +53,7 @@ def read_snapshots(seed: int, skew_s: float = HOUR_S) -> Snapshots:
     return loads[0]
 
 
-Write = Callable[[SimulatedClient], Awaitable[object]]
+type Write = Callable[[SimulatedClient], Awaitable[object]]
 
 
 def write_what_was_read_during_a_read(seed: int) -> None:

@@ -67,7 +67,7 @@ DEFAULTS: dict[str, Any] = {"limits": Limits(), "log": Log(), "paxos": Paxos(), 
 
 logging.getLogger("ostraka").addHandler(logging.NullHandler())  # The nodes warn about faults that are intended.
 
-Scenario = Callable[["Cluster"], Coroutine[Any, Any, None]]
+type Scenario = Callable[[Cluster], Coroutine[Any, Any, None]]
 
 
 def run(

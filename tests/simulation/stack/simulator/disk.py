@@ -35,7 +35,7 @@ CELLS_OFFSET = slice(5, 7)
 METADATA_PAGES = 4
 """The first pages of a store: the schema, a pointer map, and the table `meta` with its index."""
 
-Images = dict[int, bytes]
+type Images = dict[int, bytes]
 """The serialized stores, by group."""
 
 SYNCS_KEPT = 1000

@@ -12,17 +12,15 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.livelock import IterationCounter
 from tests.simulation.timeline import Timeline
 
-T = TypeVar("T")
-
 ROUNDS_MAX = 100_000
 """The most loop iterations at one instant of virtual time. A burst of calls takes a few hundred."""
 
-Started = Callable[[asyncio.Task[Any], Context], object]
+type Started = Callable[[asyncio.Task[Any], Context], object]
 """Called with each new task and the context in which it runs."""
 
 
@@ -140,7 +138,7 @@ def _make_task(
     return task
 
 
-def run(timeline: Timeline, main: Coroutine[Any, Any, T], started: Started = lambda task, context: None) -> T:
+def run[T](timeline: Timeline, main: Coroutine[Any, Any, T], started: Started = lambda task, context: None) -> T:
     """Run `main` to completion. Raises `AssertionError` if a task failed and its exception was never retrieved."""
     loop = Loop(timeline, started)
     try:

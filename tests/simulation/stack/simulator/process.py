@@ -7,15 +7,12 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from random import Random
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from tests.simulation.clock import Clock
 from tests.simulation.inbox import Inbox
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _running: ContextVar[Process | None] = ContextVar("process", default=None)
 
@@ -65,7 +62,7 @@ class Process:
         """The CPU time that the process has used so far, excluding queued work."""
         return self._cost_s - max(0.0, self._busy_until - self._timeline.now)
 
-    def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def call[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function in the process, from outside of any process."""
         assert self.alive
         return self._context.run(function, *args, **kwargs)
@@ -85,7 +82,7 @@ class Process:
         else:
             self._context.run(call)
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task in the process, from any context."""
         return asyncio.get_running_loop().create_task(work, context=self._context.copy())
 
@@ -116,7 +113,7 @@ class Process:
             task.cancel()
 
 
-def resolve(future: asyncio.Future[T], result: T) -> None:
+def resolve[T](future: asyncio.Future[T], result: T) -> None:
     """Set the future's result, unless it is already done or cancelled."""
     if not future.done():
         future.set_result(result)

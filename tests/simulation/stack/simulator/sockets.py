@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.commands.table import SPECS
@@ -20,7 +20,6 @@ from tests.simulation.stack.simulator.tcp import Line
 if TYPE_CHECKING:
     from tests.simulation.stack.simulator.network import Host, Wires
 
-P = TypeVar("P", bound=asyncio.Protocol)
 
 _STEPS = {name for name, spec in SPECS.items() if spec.internal}
 
@@ -175,7 +174,7 @@ class ProcessSockets:
     async def resolve(self, host: str) -> Sequence[str]:
         return (host,)
 
-    async def connect(self, make: Callable[[], P], address: Address) -> P:
+    async def connect[P: asyncio.Protocol](self, make: Callable[[], P], address: Address) -> P:
         host = self._wires.hosts[address.host]
         made: asyncio.Future[P] = asyncio.get_running_loop().create_future()
         attempt = _Attempt(self._wires, self._me, self._process, host, make, made)
@@ -205,7 +204,7 @@ class SimulatedListener:
 class _Attempt:
     """A connection that is being made."""
 
-    def __init__(
+    def __init__[P: asyncio.Protocol](
         self,
         wires: Wires,
         me: Host,

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from zlib import crc32
 
 from ostraka_server.disk.directory.data_directory import REPLICA_ID_BITS
@@ -22,8 +22,6 @@ from tests.simulation.stack.simulator.disk import LATE_S, Disk
 from tests.simulation.stack.simulator.process import Process, resolve
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
-
-T = TypeVar("T")
 
 TIMED_WORK = "Driver._flush_log"
 TIMED_FROM_S = 0.01
@@ -223,7 +221,7 @@ class ProcessRunner:
         self._storage = storage
         self._busy_until = 0.0
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         storage = self._storage
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         duration = storage.random.expovariate(1 / WORK_S) * storage.disk.slowness.get(self._name, 1.0)
@@ -251,7 +249,7 @@ class ProcessRunner:
     def close(self) -> None:
         """Do nothing, because there is no thread to stop."""
 
-    def _work(self, work: Callable[[], T], done: asyncio.Future[T], began: float, end: float) -> None:
+    def _work[T](self, work: Callable[[], T], done: asyncio.Future[T], began: float, end: float) -> None:
         """Do the work that was submitted at `began`, and schedule its result for `end` or later."""
         storage = self._storage
         work_name = _name(work)

@@ -67,7 +67,7 @@ NOT_USED = {
 }
 """The commands and the RPCs that `test_everything_finishes` may leave out."""
 
-Step = Callable[[SimulatedClient], Awaitable[object]]
+type Step = Callable[[SimulatedClient], Awaitable[object]]
 
 
 def run_slowly(scenario: Scenario, *, size: int = 3, replicas: int = 3) -> None:

@@ -18,7 +18,7 @@ from tests.simulation.violation import Violation
 MIN, MAX = -2, 3
 AMOUNTS = -3, -2, -1, 1, 2, 3
 
-Steps = Sequence[tuple[str, int]]
+type Steps = Sequence[tuple[str, int]]
 """The key and the amount of each increment of one call."""
 
 

@@ -98,7 +98,7 @@ def requested(command: Command) -> Sequence[Request]:
         case "txns":
             return tuple(map(_txn, command.txns.txns))
         case "puts":
-            return tuple(map(Put, command.puts.keys, command.puts.values))
+            return tuple(map(Put, command.puts.keys, command.puts.values, strict=False))
         case "put" | "delete":
             return (_part(command),)
     return ()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
 from contextlib import suppress
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
 from pydantic.version import version_short
@@ -20,7 +20,6 @@ _PYDANTIC_VERSION: Final = tuple(map(int, version_short().split(".")))
 if _PYDANTIC_VERSION < (2, 11):
     raise ImportError(f"pydantic {version_short()} is too old")
 
-Value = TypeVar("Value")
 
 BYTE_ORDER_MARK: Final = "\N{BYTE ORDER MARK}".encode()
 
@@ -33,7 +32,7 @@ class _RoundTrip(NamedTuple):
     changes: list[Difference]
 
 
-class JsonCodec(Generic[Value]):
+class JsonCodec[Value]:
     """Converts the values of one type to JSON and back."""
 
     def __init__(self, kind: Any, name: str) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterator, Mapping, Set
 from datetime import datetime
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from ostraka._aio.typed.json.layouts import SEQUENCES, Layouts, origin_of
 
-Path: TypeAlias = tuple[Any, ...]
+type Path = tuple[Any, ...]
 """The field names, keys and indexes that lead to a part of a value."""
 
 

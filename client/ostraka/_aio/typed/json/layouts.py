@@ -131,13 +131,13 @@ class Layouts:
 
         if isinstance(tree, list):
             is_parallel = isinstance(value, (*SEQUENCES, Set)) and len(value) == len(tree)
-            return list(map(self.renamed, value, tree)) if is_parallel else tree
+            return list(map(self.renamed, value, tree, strict=True)) if is_parallel else tree
 
         layout = self.layout_of(value)
         if layout is None:
             is_parallel = isinstance(value, Mapping) and len(value) == len(tree)
             if is_parallel:  # The keys may have been converted to strings, but they are in the same order.
-                parts = map(self.renamed, value.values(), tree.values())
+                parts = map(self.renamed, value.values(), tree.values(), strict=True)
                 return dict(zip(tree.keys(), parts, strict=True))
             return tree
 

@@ -17,7 +17,7 @@ import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel, RootModel
 
@@ -64,7 +64,7 @@ class Part:
     """The JSON of a container whose items cannot be assigned to its JSON, such as a set. It also has `content`."""
 
 
-Records: TypeAlias = dict[int, Part]
+type Records = dict[int, Part]
 """The records by the `id` of their objects, which they keep alive."""
 
 

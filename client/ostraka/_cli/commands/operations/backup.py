@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, Final
 
 import click
 from click.core import ParameterSource
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from ostraka.aio import Client
     from ostraka.backup.job import Observer, Result
 
-T = TypeVar("T")
 
 COMPRESSED_SUFFIXES: Final = (".gz", ".tgz", ".zst", ".xz", ".bz2", ".lz4", ".zip")
 STDERR_DESCRIPTOR: Final = 2
@@ -435,7 +434,7 @@ class _UpdateBar:
         self._advance(changes)
 
 
-def _run(session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until_stopped: bool = False) -> T:
+def _run[T](session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until_stopped: bool = False) -> T:
     """Return the result of `work`.
 
     A signal cancels it, which removes temporary files and releases the hold that keeps the history from compaction.

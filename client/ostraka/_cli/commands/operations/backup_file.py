@@ -265,7 +265,7 @@ def _write_json_lines(pages: Iterator[Page]) -> None:
     for columns, rows in pages:
         names = _distinct(columns)
         for row in rows:
-            write_json(dict(map(_json_field, names, row)))
+            write_json(dict(map(_json_field, names, row, strict=False)))
 
 
 def _json_field(name: str, value: Value) -> tuple[str, object]:

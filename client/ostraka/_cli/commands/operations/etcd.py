@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from ostraka._cli.etcd_import.importer import Show
     from ostraka.aio import Client
     from ostraka.v1.cluster_pb2 import EtcdStatusResponse
-
-_T = TypeVar("_T")
 
 
 @click.group()
@@ -141,7 +139,7 @@ def import_(
         transport = GrpcTransport(tls=tls if uses_tls else None)
         login = _login(etcd_user, etcd_password_file)
 
-    async def run(action: Callable[[Client, Etcd, Show], Awaitable[_T]], client: Client) -> _T:
+    async def run[T](action: Callable[[Client, Etcd, Show], Awaitable[T]], client: Client) -> T:
         clock = core_of(client).clock
         try:
             with status_display(clock) as show:

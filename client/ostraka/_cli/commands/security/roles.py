@@ -15,7 +15,7 @@ from ostraka._cli.output.printer import Table
 from ostraka._cli.session import Session, pass_session
 from ostraka.v1.access_pb2 import ADMIN, AccessGrant, GetPolicyResponse, Role
 
-Grants = Sequence[AccessGrant]
+type Grants = Sequence[AccessGrant]
 
 
 @click.group(epilog=EXIT_CODES)

@@ -17,7 +17,7 @@ from ostraka._cli.parameters import as_bad_parameter, stacked
 from ostraka._cli.session import Session, pass_session
 from ostraka._util.parsing.numbers import size, whole_number
 
-Names = tuple[str, ...]
+type Names = tuple[str, ...]
 
 
 def _per_second(parse: Callable[[str], int]) -> Callable[[click.Context, click.Parameter, str | None], int | None]:

@@ -23,10 +23,10 @@ READ_TIMEOUT_S: Final = 5.0
 
 TEXT: Final = "text/plain; charset=utf-8"
 
-Query = Mapping[str, Sequence[str]]
-Handler = Callable[[Query], Awaitable[Page]]
+type Query = Mapping[str, Sequence[str]]
+type Handler = Callable[[Query], Awaitable[Page]]
 
-Check = Callable[[], Awaitable[str]]
+type Check = Callable[[], Awaitable[str]]
 """Returns why the check fails, or an empty string."""
 
 

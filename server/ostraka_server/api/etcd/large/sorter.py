@@ -19,7 +19,7 @@ ROW_OVERHEAD_BYTES: Final = 150
 SMALL_OBJECT_BYTES: Final = 512
 """Python keeps the memory of objects up to this size for other such objects, so the parts cannot reuse it."""
 
-Ranked = tuple[Any, bytes]
+type Ranked = tuple[Any, bytes]
 """A row's sort key, and the row as an encoded response that contains nothing else."""
 
 _RANK: Final = itemgetter(0)

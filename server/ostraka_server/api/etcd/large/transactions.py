@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from operator import itemgetter
-from typing import Any, TypeAlias
+from typing import Any
 
 from ostraka.errors import Status
 from ostraka.v1 import kv_pb2 as kv
@@ -27,7 +27,7 @@ from ostraka_server.wire import etcd_pb2 as etcd
 _ROW_FIELDS = {"response_range": "kvs", "response_put": "prev_kv", "response_delete_range": "prev_kvs"}
 """The name of the field that holds the rows, by the kind of response."""
 
-_Write: TypeAlias = kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest
+type _Write = kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest
 
 
 def outline_of(request: kv.TxnRequest) -> kv.TxnRequest:

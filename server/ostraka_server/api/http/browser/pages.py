@@ -40,7 +40,7 @@ from ostraka_server.gateway.gateway import Gateway
 
 _FILES: Final = ("data.css", "data.js", "values.js")
 
-Members = Callable[[], Sequence[Member]]
+type Members = Callable[[], Sequence[Member]]
 """Returns the nodes of the cluster, and whether this node can reach each of them."""
 
 
@@ -66,8 +66,8 @@ class _Query:
         return int(self[name] or 0)
 
 
-_View = Callable[[Reader, _Query], Awaitable[Document]]
-_LockView = Callable[[GatewayReader, _Query], Awaitable[Document]]
+type _View = Callable[[Reader, _Query], Awaitable[Document]]
+type _LockView = Callable[[GatewayReader, _Query], Awaitable[Document]]
 
 
 def locks_page(

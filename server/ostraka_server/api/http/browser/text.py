@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 from ostraka._util.parsing.text import CONTROL_CLASS
 
-Document = dict[str, object]
+type Document = dict[str, object]
 
 _UNPRINTABLE: Final = re.compile(f"{CONTROL_CLASS}|[\udc80-\udcff]")
 """A control character, or the surrogate that stands for a byte of invalid UTF-8."""
