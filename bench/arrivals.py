@@ -1,7 +1,5 @@
 """Schedules of request start times. An open loop fixes them in advance; in a closed loop they follow responses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

@@ -3,8 +3,6 @@
 Ten callers send linearizable gets. With round robin, one read in three waits for the slow follower.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -3,8 +3,6 @@
 Example: python -m bench.balance_plot docs/images/balancing.svg
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

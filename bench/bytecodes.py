@@ -9,8 +9,6 @@ are set. Another checkout needs no .venv, but it must run with the packages of t
     .venv/bin/python -m bench.bytecodes ../before
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Runs a Python client of Ostraka or etcd in a process of its own, which prints one JSON value per line."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

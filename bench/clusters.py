@@ -1,7 +1,5 @@
 """Starts three-node clusters of Ostraka or etcd as child processes, and runs loads against them in the same way."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

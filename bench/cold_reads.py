@@ -6,8 +6,6 @@ part of them. The flush after a run is not measured. This needs Linux and a C co
     python -m bench.cold_reads tests/upgrade/level-16/*.whl
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -4,8 +4,6 @@ The machine's speed varies from minute to minute. Each round therefore measures 
 is always taken within one round. A result keeps the figures of all rounds, so that a table can show their range.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

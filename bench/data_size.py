@@ -11,8 +11,6 @@ for 15 times the data:
     python -m bench.data_size --keys=300000 --value-bytes=10000
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

@@ -7,8 +7,6 @@
    the backlog is bounded and none of it is hidden.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from random import Random

@@ -5,8 +5,6 @@ waiting for earlier ones, so its timeouts and retries do not affect the result. 
 two acknowledgements. The old leader returns only after the pause has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

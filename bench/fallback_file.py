@@ -4,8 +4,6 @@ In each round, all processes start a typed cache at the same time, and then read
 The last round starts them during an outage.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import multiprocessing

@@ -3,8 +3,6 @@
 python -m bench.fences
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

@@ -1,7 +1,5 @@
 """The figures that summarize a load in every report."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from bench.histogram import Histogram

@@ -1,7 +1,5 @@
 """A latency histogram of bounded size, with geometrically growing buckets as in HdrHistogram and DDSketch."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import Final

@@ -1,7 +1,5 @@
 """The measurements of one second of load."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 
 from bench.histogram import Histogram

@@ -1,7 +1,5 @@
 """The key distributions of a load: uniform or Zipfian."""
 
-from __future__ import annotations
-
 import math
 from array import array
 from bisect import bisect_left

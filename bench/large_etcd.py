@@ -1,7 +1,5 @@
 """etcd's side of `large_shard.py`: the same keys and operations, on a temporary cluster without a load."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -16,8 +16,6 @@ The machine must be idle. 10,000,000 keys need about 25 GB of disk space.
     python -m bench.large_shard --keys=10000000 replace split
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

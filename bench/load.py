@@ -9,8 +9,6 @@ Every request that is scheduled within the measured time counts, however late it
 1%. If the mix contains reads, every key is put once before the load starts.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator

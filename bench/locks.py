@@ -3,8 +3,6 @@
 Both are called from asyncio tasks. A call acquires a lock and releases it immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib

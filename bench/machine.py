@@ -1,7 +1,5 @@
 """Describes the machine, which must accompany every published figure, and measures its processes. Needs Linux."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

@@ -4,8 +4,6 @@ Each case starts a three-node cluster with default settings, and connects all cl
 rejected tries again within a second. The watches all wait for one key, which is put once.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

@@ -8,8 +8,6 @@ about as long as the flush interval.
     python -m bench.many_keys --keys=20000 --rounds=1 --seconds=1
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -10,8 +10,6 @@ The machine must be idle. 1,000,000 keys need about 4 GB of memory.
     python -m bench.many_leases renewal expiry
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence

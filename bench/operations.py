@@ -1,7 +1,5 @@
 """The frame of the benchmarks that time single operations, called rows, on a cluster that takes long to load."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -3,8 +3,6 @@
 The clients of a paired run import this module with the SDK of another release, so private modules are imported late.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Sequence

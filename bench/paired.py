@@ -10,8 +10,6 @@ With --keys, each version loads the keys once, in random order. Its data is kept
 copy. The versions cannot share that data, because their nodes would have the same identities.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -1,7 +1,5 @@
 """Plots a load: throughput and latency over time, and latency by percentile."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Single requests that are the same for Ostraka and etcd: one unary RPC to one node, without retries."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -4,8 +4,6 @@ Each worker first sends None if it is ready, or else an error message. It then w
 Interval per second, and ends with None.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import multiprocessing

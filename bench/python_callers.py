@@ -7,8 +7,6 @@ then runs one load and prints a `Sample`. All output is JSON, with one value per
 every key, so that gets find a value and compares succeed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

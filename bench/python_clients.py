@@ -13,8 +13,6 @@ loads, prints a line for each load instead of the tables:
     python -m bench.python_clients --other ../before --operations Get --shapes "1 thread"
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import statistics

@@ -3,8 +3,6 @@
 Each peer has one server, which syncs every write but does not replicate it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Empties a queue with worker processes, for `bench.queues`."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 from collections.abc import Callable, Iterator

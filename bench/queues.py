@@ -9,8 +9,6 @@ has the value of each figure in each round.
 It needs PostgreSQL, and the Python packages that `make tools` installs.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

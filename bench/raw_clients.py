@@ -1,7 +1,5 @@
 """Clients that use a socket directly, so that one process can hold 10,000 of them with little CPU time."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """The report of a load, collected second by second and rendered as text or JSON."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from bench.figures import HEADER, Figures

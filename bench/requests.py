@@ -1,7 +1,5 @@
 """Generates the random requests of a load. The same seed yields the same requests in the same order."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Iterator
 from itertools import accumulate, repeat
 from random import Random

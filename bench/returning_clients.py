@@ -6,8 +6,6 @@ four processes on the same machine, and use about half of its CPU time.
 With --idle, there is no outage. The result is the number of cores that the nodes and the clients use meanwhile.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

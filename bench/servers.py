@@ -1,7 +1,5 @@
 """Starts one Redis or PostgreSQL server that syncs every write, and that listens only on a Unix socket."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

@@ -10,8 +10,6 @@ With --rates, it instead compares the put rate with that of another version of O
 Keep such rounds as long as the flush interval of 10 s. A shorter one is much slower if it meets the stores' flushes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

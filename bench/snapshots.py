@@ -6,8 +6,6 @@ To compare with another commit, pass its checkout, which must run with the packa
     .venv/bin/python -m bench.snapshots ../before
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

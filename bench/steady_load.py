@@ -1,7 +1,5 @@
 """An application's steady load: puts at a fixed rate, a held lock, and probes that record their longest wait."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -9,8 +9,6 @@ keys and values. Write amplification is the number of bytes written during the l
 CPU times. The benchmark needs Linux, which reports the bytes that a thread has written.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """Measures what a subscription pays for remembering its keys, compared with one that has `on_error`."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -3,8 +3,6 @@
 A three-node cluster has two shards. Each transaction puts two random keys, either both in one shard or one in each.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

@@ -7,8 +7,6 @@ JSON. Each transfer moves 1 between a random account with the prefix "a" and one
 0 tasks, it prints the sum of all balances instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

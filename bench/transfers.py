@@ -4,8 +4,6 @@ A transfer reads two balances, and then writes both. Ostraka's accounts are in o
 use aetcd, and retry a transaction that compares both revisions. The benchmark fails if the total balance changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial

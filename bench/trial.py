@@ -1,7 +1,5 @@
 """The options that the load generators of Ostraka and of etcd have in common."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from dataclasses import dataclass

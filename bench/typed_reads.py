@@ -1,7 +1,5 @@
 """Measures the CPU time of one read from a typed cache, for immutable and mutable values."""
 
-from __future__ import annotations
-
 import time
 import timeit
 from functools import partial

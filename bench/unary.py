@@ -4,8 +4,6 @@ The same Go program sends puts or linearizable gets to three nodes of each syste
 to Ostraka's native API. Every put is synced. A request that fails does not count.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import partial
 

@@ -7,8 +7,6 @@ The process prints its result as JSON, and its parent then kills it. For `rate`,
 have started.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,8 +5,6 @@ the rate, 100 watchers share one client and one follower, and each of them recei
 keys to either system as fast as it can.
 """
 
-from __future__ import annotations
-
 import statistics
 from contextlib import AbstractContextManager
 from functools import partial

@@ -1,7 +1,5 @@
 """The parameters of a load."""
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass
 from typing import Literal

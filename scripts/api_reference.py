@@ -3,8 +3,6 @@
 A page describes an object between two markers that have its dotted path as their name.
 """
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pkgutil import resolve_name

@@ -3,8 +3,6 @@
 They do not wrap the asyncio classes, because validators and update functions must run on the caller's thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Generates the command reference in docs/reference/commands.md from the help texts of `ostraka`."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@
 alerts in deploy/prometheus/ostraka.rules.yml. If an alert uses a recorded series, its panel shows the same series.
 """
 
-from __future__ import annotations
-
 from scripts.documents import ROOT
 from scripts.grafana import ALL, Graph, Line, Number, Periods, to_json, variable
 

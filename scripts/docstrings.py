@@ -1,13 +1,12 @@
 """Renders the signatures and docstrings of the SDK as Markdown, for the API reference."""
 
-from __future__ import annotations
-
 import ast
 import enum
 import inspect
 import re
 import sys
 import textwrap
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from functools import cache, cached_property
 from importlib import import_module
@@ -91,7 +90,7 @@ def _declaration_and_docstring(owner: Any, name: str) -> tuple[str, str]:
         return "", target.__doc__ or ""
     if isinstance(target, property | cached_property):
         getter = target.fget if isinstance(target, property) else target.func
-        result = getattr(getter, "__annotations__", {}).get("return")
+        result = get_annotations(getter, format=Format.STRING).get("return") if getter else None
         declaration = f"{name}: {result}" if result else ""
         return declaration, target.__doc__ or _attribute(owner, name).docstring
     if callable(target) and inspect.isroutine(inspect.unwrap(target)):
@@ -170,8 +169,6 @@ def _annotation(statement: ast.stmt) -> str:
     match statement:
         case ast.AnnAssign(annotation=ast.Name("Final")):
             return ""
-        case ast.AnnAssign(annotation=ast.Name("TypeAlias"), value=ast.expr() as value):
-            return f"TypeAlias = {ast.unparse(value)}"
         case ast.AnnAssign(annotation=annotation):
             return ast.unparse(annotation)
     return ""
@@ -189,7 +186,7 @@ def _body(statements: list[ast.stmt], name: str) -> list[ast.stmt]:
 
 def _signature(name: str, function: Any) -> str:
     """Return the declaration of a function or constructor, with its public parameters."""
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=Format.STRING)
     parameters = [
         each.replace(annotation=_unquoted(each.annotation), default=_readable(each.default))
         for each in signature.parameters.values()

@@ -1,7 +1,5 @@
 """Generated blocks in the documents: Markdown between two markers, rendered from stored results or from the code."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

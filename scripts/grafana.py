@@ -1,7 +1,5 @@
 """Builds Grafana panels and dashboards in a uniform style: colored statistics, and graphs with alert thresholds."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Run it as `python -m scripts.manifests`.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -6,8 +6,6 @@ Cosmic Ray starts one fixed test command for every mutant, and the quick tier ta
 tests by function instead of by line, and skips properties and most other decorated functions.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Runs collected tests in a forked process, so that a mutation can hang or crash without ending the whole run."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -4,8 +4,6 @@ A module is therefore imported only once. While a mutation is off, its switch re
 difference, which selects far fewer tests than line coverage does.
 """
 
-from __future__ import annotations
-
 import ast
 import operator
 import re

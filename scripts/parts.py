@@ -1,7 +1,5 @@
 """The long-running programs of `make soak` and `make report`, and the command line that selects them."""
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Draws the plots of docs/concepts/performance.md from the stored results. They are narrow enough for a phone."""
 
-from __future__ import annotations
-
 import io
 import statistics
 from collections.abc import Callable

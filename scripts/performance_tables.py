@@ -1,7 +1,5 @@
 """The generated blocks of the documents that are rendered from the stored results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial

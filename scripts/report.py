@@ -9,8 +9,6 @@ benchmark has no threshold to pass. If it fails, its previous result is kept, an
 The peer is the etcd server that BENCH_ETCD names, or else that of Debian's testing suite, which is downloaded once.
 """
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

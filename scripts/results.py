@@ -1,7 +1,5 @@
 """The stored results of the benchmarks. Each benchmark has one JSON file with the figures of all its rounds."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

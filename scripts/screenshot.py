@@ -9,8 +9,6 @@ The script starts a temporary cluster on free ports, and captures the page in he
 Chromium.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -4,8 +4,6 @@ A campaign passes if its program exits with status 0. A failure is a bug, and th
 Results are printed and not stored.
 """
 
-from __future__ import annotations
-
 import sys
 
 from scripts.parts import Part, parser, run, select

@@ -4,8 +4,6 @@ The nodes of a simulated cluster share one process, and thus one hash seed. They
 depends on `hash()` or on the order of a set. Add a function here for each new value that nodes compute independently.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator

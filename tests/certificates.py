@@ -1,7 +1,5 @@
 """Creates certificates for tests in the same way as `ostraka certs`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ostraka._cli.certificate_authority import Authority

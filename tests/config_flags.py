@@ -1,5 +1,3 @@
 """The flags that every node's configuration needs."""
 
-from __future__ import annotations
-
 FLAGS = {"cluster": "dev", "node": "n1", "data_dir": "/d/n1", "members": "n1=127.0.0.1:7501/127.0.0.1:7401"}

@@ -1,7 +1,5 @@
 """Settings and hooks for the whole test run. Options are defined here because pytest reads them only from the root."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Detects a livelock: an event loop that keeps iterating while virtual time barely advances."""
 
-from __future__ import annotations
-
 MOMENT_S = 0.001
 """The interval in which iterations are counted.
 

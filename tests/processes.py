@@ -1,7 +1,5 @@
 """Runs servers in the background, and finds and kills the processes that a test has started."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

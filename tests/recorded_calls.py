@@ -1,7 +1,5 @@
 """Performs puts, gets and deletes through the SDK, and records each as its caller observed it."""
 
-from __future__ import annotations
-
 from ostraka.aio import Client
 from ostraka.checking import Call, History, Kind
 from ostraka.errors import OutcomeUnknown, Retryable

@@ -1,7 +1,5 @@
 """Reads and changes the rows in a store's database, in either layout, without a `Store`."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from ostraka_server.disk.store import conversion, queries, versions

@@ -1,7 +1,5 @@
 """A background task that fails is logged, unless a caller handles its errors or has lost interest in it."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -1,7 +1,5 @@
 """A node's settings: precedence of sources, names, types, ranges and constraints between settings."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from pathlib import Path

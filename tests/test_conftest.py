@@ -1,7 +1,5 @@
 """Tests of the rules for the whole test run: skips in CI, the tiers, the two checks and timeouts."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ Each row runs one component against a script of failed and successful steps, and
 The same row must reach the limit if the failures do not end, which shows that it exercises that limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """A node that runs as PID 1 handles SIGTERM before it starts its slow imports."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

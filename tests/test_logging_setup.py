@@ -1,7 +1,5 @@
 """Each event is logged as exactly one line: a JSON object for machines, or text with fields for people."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

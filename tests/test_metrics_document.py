@@ -1,7 +1,5 @@
 """docs/reference/metrics.md names no metric that does not exist. tests/repo/test_generated.py checks its tables."""
 
-from __future__ import annotations
-
 import re
 
 from tests.node.exposed_metrics import DECLARED

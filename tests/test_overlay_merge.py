@@ -1,7 +1,5 @@
 """Merging an overlay of changes into batches of rows, checked against dictionaries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, cycle, islice, takewhile
 

@@ -1,7 +1,5 @@
 """A paced job pauses in proportion to its CPU time, and stops pausing when anything needs it to finish."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests of the shared time limits, polling and retries."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -3,8 +3,6 @@
 The list is only advice. It never fails a run, because the times depend on the machine.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections import defaultdict

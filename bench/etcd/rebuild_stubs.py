@@ -7,8 +7,6 @@ for Python 3.11 or later. The package contains no .proto files, so the new modul
 the old ones embed. The messages and the rest of the library stay the same.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from pathlib import Path

@@ -6,8 +6,6 @@ Node i serves clients on BASE_PORT+i and its peers on BASE_PORT+100+i. As with `
 restarted, and DATA_DIR/cluster.json lists the process IDs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

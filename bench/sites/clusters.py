@@ -1,7 +1,5 @@
 """Clusters of Ostraka and etcd with one node at each emulated site, and with their leaders at the site HOME."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import http.client

@@ -6,8 +6,6 @@ The process prints "ready" once it is connected, starts at the next line on stan
 JSON. ENDPOINT is the node at the site HOME.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -4,8 +4,6 @@ The client is at the leaders' site. One caller measures the latency of puts, of 
 and of gets at the nearest node. Then many callers measure the rate of puts for --seconds.
 """
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

@@ -5,8 +5,6 @@ delays, limits or drops them. TCP's handshake, slow start and retransmissions th
 The namespaces have no names and no route to the host, and they vanish with their last process.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import heapq

@@ -3,8 +3,6 @@
 python -m bench.sites.operations SYSTEM ENDPOINT
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import statistics

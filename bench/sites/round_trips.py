@@ -3,8 +3,6 @@
 The leaders are at one site. A client calls from that site, and then from another one. Nothing conflicts.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from bench import comparison

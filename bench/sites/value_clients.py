@@ -6,8 +6,6 @@ A process prints "ready" once it is connected. The next line on standard input s
 The process then prints its figures as JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -6,8 +6,6 @@ has new clusters, and a replacement is measured once. To test a cluster in which
     python -m bench.sites.values --no-etcd --other tests/upgrade/level-16/*.whl --other-runs n2 n3
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ and the client together. The tables go to standard error, and the result to stan
 The other version is a checkout with its own .venv. Rows that it cannot run are left empty.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """The rows of the survey. A row is a function that prepares an operation, and times it once."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A client of etcd's API that calls gRPC directly, which is the cheapest way for Python."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from queue import SimpleQueue
 from typing import Any

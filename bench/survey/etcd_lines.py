@@ -1,7 +1,5 @@
 """Lets callers queue at the lock service or the election service of etcd's API."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The typed values of the rows."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from pydantic import TypeAdapter

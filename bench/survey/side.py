@@ -1,7 +1,5 @@
 """What a row uses to work on its cluster: the clients, the test data and the stopwatch."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Measures the wall time of a block, and the CPU time that it costs this process and the nodes of a cluster."""
 
-from __future__ import annotations
-
 import json
 import resource
 import time

@@ -1,7 +1,5 @@
 """Derives ratios from the figures of the survey, and formats them as Markdown."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 

@@ -8,8 +8,6 @@ figures of that run, or null if it has failed. The first one, null, reports that
 Because another version may run them, this module and the rows use only the public interfaces of the SDK.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

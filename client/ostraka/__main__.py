@@ -1,7 +1,5 @@
 """Makes `python -m ostraka` equivalent to `ostraka`."""
 
-from __future__ import annotations
-
 from ostraka._cli import main
 
 if __name__ == "__main__":

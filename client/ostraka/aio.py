@@ -8,8 +8,6 @@ Share one client between all tasks, because it batches concurrent calls. Any cal
 on successive event loops, and on several in different threads. Each loop has its own connections, which end with it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from types import TracebackType

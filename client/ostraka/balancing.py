@@ -16,8 +16,6 @@ Writes always go to the leader, but any replica can serve a read. The client's b
     client = ostraka.Client("db1:7401", balancer=Nearest())
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@
 `from_wire` uses `TABLE` to convert a server's gRPC status and `ostraka.v1.ErrorDetail` to an exception.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from typing import ClassVar, Final, Self

@@ -10,8 +10,6 @@ Install the optional dependency with `pip install ostraka[prometheus]`, and then
 A client measures its calls only while it is registered. The balancer's values are read at scrape time.
 """
 
-from __future__ import annotations
-
 import os
 import warnings
 from bisect import bisect_left

@@ -6,8 +6,6 @@ while all other pods are ready. The script uses the current context of kubectl. 
 it and run it again.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

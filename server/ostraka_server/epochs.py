@@ -3,8 +3,6 @@
 Consensus and the state machine both need these definitions, and must not import each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

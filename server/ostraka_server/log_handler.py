@@ -8,8 +8,6 @@ Rules:
 It does not guard against a hung file system: a regular file always counts as writable.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import select

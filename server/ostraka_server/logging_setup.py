@@ -4,8 +4,6 @@ Logs contain names, addresses, numbers and reasons. They never contain a value o
 `ostraka.audit` and `ostraka.requests` (the log of slow requests) write keys.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Mapping

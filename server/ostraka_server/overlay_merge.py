@@ -5,8 +5,6 @@ and verified in bulk. The upper layer is almost always sparse, so a batch that i
 unchanged. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import gt, lt

@@ -1,7 +1,5 @@
 """`python -m ostraka_server.store FILE` verifies a store, and prints its applied slot or an error."""
 
-from __future__ import annotations
-
 import argparse
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """Hides objects from the cyclic garbage collector, which pauses the node for as long as it scans them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ Consensus and the log use ballots and entries. The state machine and the store u
 deltas that a flush writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import partial

@@ -3,8 +3,6 @@
 The protobuf library copies the bytes of a field three times for each message that encloses them.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 _LENGTH_DELIMITED = 2

@@ -1,7 +1,5 @@
 """A single node with a guard, whose policy a test replaces directly."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Random grants and changes of an access policy."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from itertools import product
 from random import Random

@@ -4,8 +4,6 @@
 fields to `request_fields.py`. The RPCs that accept a case are found by the type of its request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 

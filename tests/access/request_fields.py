@@ -5,8 +5,6 @@ list it with its permission and add a case to `request_cases.py`. Otherwise list
 The tests then set it in a request, and check that the request needs the same permissions as before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 

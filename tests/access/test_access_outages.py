@@ -1,7 +1,5 @@
 """A cluster with access control on keeps serving during outages, and its own work needs no credentials."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

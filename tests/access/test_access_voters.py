@@ -1,7 +1,5 @@
 """Access control depends on a majority of the system group's voters, and on no other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@
 watches of all keys from one key on, and RPCs that needed no credentials.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

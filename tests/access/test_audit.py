@@ -1,7 +1,5 @@
 """The audit log: the content of its records, and its behavior under a flood of events."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """Changes of the policy and their storage in pages, compared with a naive model."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from random import Random
 from typing import Any

@@ -4,8 +4,6 @@ The methods come from the permission table, which `test_every_request.py` compar
 fails these tests until it has a probe.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -4,8 +4,6 @@ The RPCs come from a real node's gRPC servers, and the commands and fields from 
 tests until it is in the permission table, in `request_fields.py` and, if it affects permissions, in `request_cases.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

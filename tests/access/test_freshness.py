@@ -1,7 +1,5 @@
 """When a node's policy is too stale, and which settings expose access control."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 from pathlib import Path

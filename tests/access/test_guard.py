@@ -1,7 +1,5 @@
 """Authentication and authorization of commands and RPCs, and what happens when the policy changes."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

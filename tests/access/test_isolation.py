@@ -5,8 +5,6 @@ identically. The commands are generated from the descriptors, so they include ne
 server's description of the keys that a command touches.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

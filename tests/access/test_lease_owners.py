@@ -1,7 +1,5 @@
 """The owners of leases in whole nodes: across shards, through changes of the mode, and in backups."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

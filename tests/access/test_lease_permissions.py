@@ -1,7 +1,5 @@
 """A lease is kept, ended or claimed only by a user who has the permissions for its lock and its keys."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import InvalidRequest, PermissionDenied

@@ -1,7 +1,5 @@
 """A node that may have missed the change to mode `on` serves its data only to callers whom that mode would allow."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, READ, AccessGrant, AccessMode, PolicyChange

@@ -1,7 +1,5 @@
 """A renewal that one shard denies is not reported as a success, and does not end the lease."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka._protocol.leases import SEARCHED_MAX

@@ -1,7 +1,5 @@
 """Passwords are exchanged for login tokens, and the work of hashing them is bounded."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from hashlib import scrypt

@@ -1,7 +1,5 @@
 """The stored access policy in whole nodes: changes, confirmations, staleness, recoveries and restores."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The limits of a user: operations, bytes, streams and watches."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON

@@ -1,7 +1,5 @@
 """Key ranges and rights, compared with sets of keys, and the rendering of names and ranges."""
 
-from __future__ import annotations
-
 from itertools import product
 from random import Random
 

@@ -1,7 +1,5 @@
 """The SDK of a restricted user can use everything on its prefix, and reports a loss of access truthfully."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Changes of the access policy are described in sentences that have their values and no secrets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The shortcuts agree with the needs that the permission table derives from the spans of a request."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import product
 from random import Random

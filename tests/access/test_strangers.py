@@ -1,7 +1,5 @@
 """While access control is not on, every RPC and every page with names rejects the callers that a node does not know."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path

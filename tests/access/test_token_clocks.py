@@ -1,7 +1,5 @@
 """A wall clock that was wrong once neither extends nor ends the life of a token."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import Unauthenticated

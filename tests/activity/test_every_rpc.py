@@ -4,8 +4,6 @@ The native RPCs come from the descriptors. etcd's have none, and come from the t
 A new RPC is called with an empty request, and fails these tests if it carries commands and has no entry in `REQUESTS`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

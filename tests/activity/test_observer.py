@@ -1,7 +1,5 @@
 """The observer samples, audits and reports the commands of clients, and logs the slow ones."""
 
-from __future__ import annotations
-
 import logging
 from math import ceil
 from random import Random

@@ -1,7 +1,5 @@
 """The views of requests on whole nodes: `ostraka top`, slow requests, the audit of writes, and their events."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Every administrative RPC runs for as long as its caller's timeout allows, also at a node that it is forwarded to."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace

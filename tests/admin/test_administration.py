@@ -1,7 +1,5 @@
 """Administration RPCs report their outcome truthfully: done, definitely not done, or unknown."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown

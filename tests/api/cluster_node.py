@@ -1,7 +1,5 @@
 """A node of the in-memory cluster with its real Cluster service, status and `Admin`. Other parts are fakes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from types import SimpleNamespace as Fake

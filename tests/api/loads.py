@@ -1,7 +1,5 @@
 """A fake source of load reports."""
 
-from __future__ import annotations
-
 from ostraka.v1.load_pb2 import LoadReport
 
 

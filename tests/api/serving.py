@@ -1,7 +1,5 @@
 """Runs a real gRPC server on a free port for the duration of a test."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 

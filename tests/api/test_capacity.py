@@ -1,7 +1,5 @@
 """Idle streams leave capacity for requests, and a full port still serves operators."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from types import SimpleNamespace

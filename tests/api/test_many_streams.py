@@ -1,7 +1,5 @@
 """The cost of a stream neither outlasts it nor falls into one iteration of the event loop with all the others."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import Counter

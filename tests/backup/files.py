@@ -1,7 +1,5 @@
 """Writes small backups without a cluster, and damages them."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Backups that are created and updated while whole nodes serve requests, split shards and fail."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Awaitable, Callable

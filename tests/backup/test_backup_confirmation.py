@@ -1,7 +1,5 @@
 """A backup records whether a second replica has confirmed its rows, and fails if the replicas contradict them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A backup in storage order has exactly the rows of its cut, whatever happens between two of its requests."""
 
-from __future__ import annotations
-
 import errno
 from random import Random
 

@@ -1,7 +1,5 @@
 """The data that a backup reads from nodes: held cuts, leases, the description, and a node without a quorum."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Every cut of a backup file reads back as it was written, and any change to the file is detected."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import contextmanager
 from random import Random

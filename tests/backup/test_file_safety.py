@@ -1,7 +1,5 @@
 """A failed, killed or concurrent writer never damages a backup, and readers and writers do not make each other fail."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import io

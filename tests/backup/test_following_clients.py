@@ -1,7 +1,5 @@
 """A running client follows a finished restore of its own cluster, and no other cluster. These are whole nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

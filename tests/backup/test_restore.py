@@ -1,7 +1,5 @@
 """Restores from a backup into whole nodes: their results, interruptions, races and fencing tokens."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """The boundaries that divide a restored cut into shards of similar size."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.backup import _restore_boundaries as restore_boundaries

@@ -1,7 +1,5 @@
 """The first revision and the token floor of a restored cluster."""
 
-from __future__ import annotations
-
 from ostraka.backup._restore_start import start_after
 from ostraka.backup.model import Cut, Shard
 from ostraka_server.machine.lease.locks import token_base_at

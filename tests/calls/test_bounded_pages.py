@@ -1,7 +1,5 @@
 """A read that is served in one step ends its page early if the page would take long to build."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command

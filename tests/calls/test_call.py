@@ -1,7 +1,5 @@
 """The classification of a call, and the rule that it gets exactly one reply."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command, Reply

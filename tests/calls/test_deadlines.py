@@ -1,7 +1,5 @@
 """The deadline queue times calls out truthfully and keeps no finished calls."""
 
-from __future__ import annotations
-
 from ostraka_server.calls import errors
 from ostraka_server.calls.deadlines import RESOLUTION_S, DeadlineQueue
 from tests.rigs.clocks import virtual_time

@@ -1,7 +1,5 @@
 """The error replies: their wire values, their guarantees, and how a node handles them."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 

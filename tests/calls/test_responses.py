@@ -1,7 +1,5 @@
 """The conversion of the state machine's results into API responses."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import Reason

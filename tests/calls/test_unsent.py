@@ -1,7 +1,5 @@
 """The parts of the rule for unread responses that the tests of the ports do not reach."""
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.calls.unsent import CHECK_INTERVAL_S, STALLED_S, ResponseBacklog, UnsentResponses
 from tests.rigs.clocks import ManualClock

@@ -1,7 +1,5 @@
 """Histories with their correct verdicts: handwritten cases, and random ones that are checked by brute force."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace

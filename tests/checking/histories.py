@@ -1,7 +1,5 @@
 """Helpers that build handwritten and random histories."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

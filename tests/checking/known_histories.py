@@ -1,7 +1,5 @@
 """Small histories that are known to be linearizable, and others that are known not to be."""
 
-from __future__ import annotations
-
 from ostraka.checking import Operation
 from tests.checking.histories import delete, failed_put, get, put
 

@@ -1,7 +1,5 @@
 """Bugs that are seeded into the checkers in memory, to show that the corpus detects a broken checker."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A brute-force linearizability check that tries every order and every subset of unknown writes. For tiny histories."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from ostraka.checking import Kind, Operation, Outcome

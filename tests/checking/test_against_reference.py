@@ -1,7 +1,5 @@
 """Compares the checker with the brute-force reference on small histories, and runs it on large valid ones."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Tests of the preprocessing before the search. test_against_reference.py shows that it changes no verdict."""
 
-from __future__ import annotations
-
 import math
 import random
 

@@ -1,7 +1,5 @@
 """Tests of the text that explains a violation."""
 
-from __future__ import annotations
-
 import textwrap
 
 from ostraka.checking import Operation, Violation, check_linearizable

@@ -1,7 +1,5 @@
 """The smallest history for each anomaly, and the most similar histories that are linearizable."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.checking import Operation, Verdict, check_linearizable

@@ -1,7 +1,5 @@
 """Tests that the corpus detects every seeded bug in the checkers. `-s` shows which history detected each bug."""
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 

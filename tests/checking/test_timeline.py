@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import random
 
 from ostraka.checking._timeline import Timeline

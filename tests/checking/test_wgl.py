@@ -1,7 +1,5 @@
 """Tests the search with a separate model: a counter whose additions return the new total."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

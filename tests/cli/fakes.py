@@ -1,7 +1,5 @@
 """A fake SDK client that stores keys in a dict, and a runner that executes commands against it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """Runs `ostraka` commands with the real SDK against one real node in memory, on virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Global options, exit codes, and the help of every command."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import re

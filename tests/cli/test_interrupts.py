@@ -1,7 +1,5 @@
 """Interrupts from Ctrl-C, and from `timeout`, which sends its signal twice."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """If no node is reachable, a command soon prints the addresses and how to start a cluster, and keeps retrying."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from threading import Event

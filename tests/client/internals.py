@@ -1,7 +1,5 @@
 """Names for the private parts of the SDK that tests inspect, so that only this module knows where they are."""
 
-from __future__ import annotations
-
 import asyncio
 
 from ostraka import aio

@@ -3,8 +3,6 @@
 A count is a duration in virtual time, divided by the round trip. Each node has a site of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from statistics import mean

@@ -1,7 +1,5 @@
 """The message of an exception claims only the outcome that its class promises, whatever a node has said."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """The SDK's exceptions, and their mapping from the errors on the wire."""
 
-from __future__ import annotations
-
 import pickle
 import traceback
 

@@ -1,7 +1,5 @@
 """docs/reference/errors.md describes every exception. tests/repo/test_generated.py checks its generated text."""
 
-from __future__ import annotations
-
 import re
 
 from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown, Permanent, Retryable

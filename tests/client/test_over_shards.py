@@ -1,7 +1,5 @@
 """The SDK and the command line in a cluster with several shards."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`import ostraka` is cheap, and provides every name that it exports."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from graphlib import TopologicalSorter

@@ -1,7 +1,5 @@
 """The Prometheus metrics of a client."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from unittest.mock import AsyncMock, patch

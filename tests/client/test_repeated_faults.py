@@ -3,8 +3,6 @@
 A flag, a backoff or a budget that the first recovery does not reset only shows when the fault returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

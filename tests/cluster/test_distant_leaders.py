@@ -1,7 +1,5 @@
 """Leaders avoid a node that is far from a quorum, unless an operator wants them there."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

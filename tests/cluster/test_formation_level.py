@@ -1,7 +1,5 @@
 """A new or restarted cluster serves before its replicas have reached its feature level. That is not `NotUpgraded`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from typing import Any

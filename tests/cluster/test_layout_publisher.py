@@ -1,7 +1,5 @@
 """The leader of the system group publishes the first layout, and never forwards that write to another node."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Nodes balance the leadership of shards, but respect manual transfers and full disks."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Leader tasks run exactly while this node leads the group, once per term."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A disk that stays slower than the others costs its node the leadership, and no other slowness of disks does."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

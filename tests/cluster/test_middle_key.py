@@ -1,7 +1,5 @@
 """The estimate of a large shard's middle key: its accuracy for skewed stores, and its cost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from random import Random

@@ -1,7 +1,5 @@
 """The RPCs that change nodes, on simulated clusters: their outcomes are truthful, also when leaders fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Placement on simulated clusters: growth, drains, requested moves and pauses, as each node reports them."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import OstrakaError

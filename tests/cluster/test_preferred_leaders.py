@@ -1,7 +1,5 @@
 """Leaders move to the preferred zones, return there after an outage, and otherwise say why they are elsewhere."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

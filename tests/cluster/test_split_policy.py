@@ -1,7 +1,5 @@
 """The rules that keep automatic splits from using up the shards, without a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from math import inf

@@ -1,7 +1,5 @@
 """`Cluster.Split`: any node accepts the request, and the shard's leader executes it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

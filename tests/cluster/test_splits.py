@@ -1,7 +1,5 @@
 """Shards are split while nodes are up, down or lagging. No data is lost, and both shards keep serving."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

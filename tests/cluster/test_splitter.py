@@ -1,7 +1,5 @@
 """The splitter: which shards it splits, at which keys, and its errors when a split is impossible."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

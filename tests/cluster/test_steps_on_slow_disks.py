@@ -1,7 +1,5 @@
 """Every operation finishes on disks that are slower than its timeouts, even while other writes keep them busy."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A node that is stopping receives no leadership, and gives its own ones to the best successor."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

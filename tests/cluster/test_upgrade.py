@@ -1,7 +1,5 @@
 """When a leader raises its group's feature level, and what it reports while it waits."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Rolling upgrades, in which nodes are restarted with a newer release one by one."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import NotUpgraded

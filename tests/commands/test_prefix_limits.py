@@ -1,7 +1,5 @@
 """The higher limit on values under the prefix of etcd's API."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka._protocol.etcd_prefix import VALUE_BYTES_MAX as ETCD_VALUE_BYTES_MAX

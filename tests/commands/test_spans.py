@@ -1,7 +1,5 @@
 """The spans of every command, and the bounds and written keys that follow from them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Every command of the API has an entry in the table and a handler."""
 
-from __future__ import annotations
-
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
 

@@ -8,7 +8,6 @@ from tests.compatibility import sdk
 from tests.compatibility.comparison import broken
 
 MODULE = '''
-from __future__ import annotations
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass

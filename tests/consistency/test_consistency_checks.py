@@ -1,7 +1,5 @@
 """Stored rows that differ are detected, and a replica is repaired exactly when a majority contradicts it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

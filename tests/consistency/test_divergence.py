@@ -1,7 +1,5 @@
 """Nodes compare state digests, and report exactly the replicas that have diverged."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """How hashes are compared, how long a finding persists, and how findings are saved."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.consistency import saved

@@ -1,7 +1,5 @@
 """A large shard is checked by row sums and scrubs. Rows are hashed only where those do not suffice."""
 
-from __future__ import annotations
-
 from itertools import cycle
 
 import pytest

@@ -1,7 +1,5 @@
 """A copied replica is not a witness, rows are compared before a voter is removed, and discarded rows are kept."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

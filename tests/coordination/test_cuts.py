@@ -1,7 +1,5 @@
 """A model of the rules for snapshots: the real timelines and search, under random schedules and clocks hours apart."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from itertools import count
 from random import Random

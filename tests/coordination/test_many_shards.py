@@ -1,7 +1,5 @@
 """Operations work across many shards at a cost that is proportional to the work, and the shard count is limited."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A listing over many shards needs few round trips, and requests few parts that it does not use."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Scatter/gather when parts are split, overloaded, slow or failing, and when the call ends before its parts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from unittest.mock import Mock
 

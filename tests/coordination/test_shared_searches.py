@@ -1,7 +1,5 @@
 """Concurrent requests share a search for a snapshot, but never one that has begun before them."""
 
-from __future__ import annotations
-
 import asyncio
 
 from ostraka.v1.snapshot_pb2 import CutResponse

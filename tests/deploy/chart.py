@@ -1,7 +1,5 @@
 """Renders the Helm chart without a cluster, as a GitOps tool does."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

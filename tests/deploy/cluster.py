@@ -1,7 +1,5 @@
 """Runs nodes as the files in deploy/ specify, and checks that they form a cluster, serve requests and stop."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Iterator, Sequence

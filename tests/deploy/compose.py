@@ -1,7 +1,5 @@
 """The services of deploy/compose.yaml, and the containers that docker-compose would create for them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The image of deploy/container, shared by all tests that start containers."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -3,8 +3,6 @@
 The image's files are overlaid on those of this machine, which stands in for the base image. /tmp is empty.
 """
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import tempfile

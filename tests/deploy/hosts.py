@@ -1,7 +1,5 @@
 """An isolated network of named hosts, built from network namespaces that are connected to one bridge."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

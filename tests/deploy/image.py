@@ -3,8 +3,6 @@
 This machine's files and Python stand in for the base image.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Emulates what cert-manager and the kubelet create from the manifests in deploy/kubernetes, or from the chart's."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """deploy/node.toml: every setting of a node, with its meaning and its default."""
 
-from __future__ import annotations
-
 import json
 import re
 import textwrap

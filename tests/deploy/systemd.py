@@ -4,8 +4,6 @@ Only a running systemd enforces SystemCallFilter=, RestrictAddressFamilies= and 
 strace instead to find the calls that systemd would reject.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import cache

@@ -3,8 +3,6 @@
 tests/interop/check_helm.py installs it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

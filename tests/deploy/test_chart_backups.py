@@ -1,7 +1,5 @@
 """The chart's backup pods upload to a real S3 server with the image's rclone, and restore a lost cluster from it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -3,8 +3,6 @@
 A dictionary replaces the Kubernetes API here. tests/interop/check_helm.py runs the Jobs against a real one.
 """
 
-from __future__ import annotations
-
 import copy
 import importlib
 import sys

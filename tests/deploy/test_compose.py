@@ -1,7 +1,5 @@
 """deploy/compose.yaml starts a cluster with its own certificates, and Prometheus scrapes it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

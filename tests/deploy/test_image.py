@@ -1,7 +1,5 @@
 """The image contains the server, the command line and rclone, and nothing unnecessary."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The manifests of deploy/kubernetes are valid, and their pods form a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

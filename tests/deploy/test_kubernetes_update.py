@@ -1,7 +1,5 @@
 """deploy/kubernetes/update.py replaces every outdated pod, and never one while another is down."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from itertools import product

@@ -1,7 +1,5 @@
 """The example configuration lists every setting, and is valid without changes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

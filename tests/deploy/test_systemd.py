@@ -1,7 +1,5 @@
 """Sets up servers as deploy/README.md describes. The unit must start nodes and grant them minimal privileges."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

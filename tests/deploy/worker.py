@@ -1,7 +1,5 @@
 """Turns the manifest of a pod into a container with its variables and volumes, as a kubelet does."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator

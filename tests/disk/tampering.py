@@ -1,7 +1,5 @@
 """The things that an operator or a tool can do to the data directory of a running node."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A node notices each loss of its files in the stated time, keeps working, and creates nothing at its old path."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A driver with several idle groups, whose other replicas the test plays."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from ostraka_server.driver import codec

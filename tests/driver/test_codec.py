@@ -1,7 +1,5 @@
 """Tests of encoding and decoding replica messages."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import get_args
 

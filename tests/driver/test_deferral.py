@@ -1,7 +1,5 @@
 """Tests of deferred messages to the follower that a quorum does not need, and of which votes cause an iteration."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 from ostraka_server.driver.deferral import DEFERRED_BYTES_MAX, DEFERRED_S

@@ -1,7 +1,5 @@
 """Tests the order of an iteration with fakes: early sends, append, sync, sends that need the sync, apply, respond."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

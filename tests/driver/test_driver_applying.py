@@ -1,7 +1,5 @@
 """Tests that an iteration applies decided entries after its urgent work, and only within its budget."""
 
-from __future__ import annotations
-
 from itertools import groupby
 from operator import itemgetter
 

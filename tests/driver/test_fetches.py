@@ -1,7 +1,5 @@
 """Tests of the batches with which a replica responds to fetches."""
 
-from __future__ import annotations
-
 from math import inf
 
 from ostraka_server.driver.fetches import IN_FLIGHT_BYTES_MAX, FetchStream

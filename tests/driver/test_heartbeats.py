@@ -1,7 +1,5 @@
 """Tests that idle groups share one heartbeat message per node, and need no iteration for it."""
 
-from __future__ import annotations
-
 from ostraka_server.driver import codec
 from ostraka_server.paxos import messages as m
 from tests.driver.idle_groups import GROUPS, IdleGroups, heartbeat

@@ -1,7 +1,5 @@
 """An idle group takes a step whenever it has work, although neither a request nor a message wakes it."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command

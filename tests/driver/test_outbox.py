@@ -1,7 +1,5 @@
 """Tests that the outbox groups messages by node, and batches the heartbeats of many groups."""
 
-from __future__ import annotations
-
 from ostraka_server.driver import codec
 from ostraka_server.driver.outbox import ReplicaOutbox
 from ostraka_server.paxos.messages import Accept, Heartbeat, HeartbeatAck

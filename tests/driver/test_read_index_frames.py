@@ -1,7 +1,5 @@
 """The ReadIndex messages of many groups share frames."""
 
-from __future__ import annotations
-
 from ostraka_server.driver import codec
 from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse

@@ -1,7 +1,5 @@
 """The driver of one group, while its sync is late."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

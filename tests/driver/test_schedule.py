@@ -1,7 +1,5 @@
 """The driver sleeps until it is interrupted or its next deadline arrives."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

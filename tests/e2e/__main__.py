@@ -3,8 +3,6 @@
 A scenario that passes prints its figures as JSON on the last line. One that fails keeps its directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Runs programs to completion while a test's cluster is running."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The cluster that is shared by the tests which do not change its nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

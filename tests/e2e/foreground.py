@@ -1,7 +1,5 @@
 """Runs a cluster in the foreground, as a new user does with `make run` or `ostraka dev`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -9,8 +9,6 @@ Rule 3: Any exception that is raised while a cluster runs gets the end of each n
 Rule 4: A test fails if one of its nodes has logged a traceback, unless it has set `Member.may_log_tracebacks`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

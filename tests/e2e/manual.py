@@ -1,7 +1,5 @@
 """Reads the code blocks of the manual, for the tests that run them."""
 
-from __future__ import annotations
-
 import re
 
 from ostraka._cli.manual import Manual

@@ -1,7 +1,5 @@
 """One node of a real cluster, as a process that a test can start, kill and stop."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

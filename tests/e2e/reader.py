@@ -7,8 +7,6 @@
 `python -m tests.e2e.reader PAGE...` runs pages on a new cluster, with the packages of the current environment.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import os

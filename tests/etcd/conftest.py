@@ -1,7 +1,5 @@
 """The servers that the end-to-end tests of etcd's API share. Each test empties them before it uses them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

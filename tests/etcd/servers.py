@@ -1,7 +1,5 @@
 """Starts a real etcd, and an Ostraka cluster that serves etcd's API, on free loopback ports."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator

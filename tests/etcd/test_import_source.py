@@ -1,7 +1,5 @@
 """An import reads a real etcd. The test of docs/develop/etcd-migration.md runs the whole command."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sends the same HTTP requests to the JSON gateway and to a real etcd, and compares the responses."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from http.client import HTTPConnection, HTTPResponse

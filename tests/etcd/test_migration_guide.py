@@ -1,7 +1,5 @@
 """The examples of docs/develop/etcd-migration.md that need certificates or etcdutl. test_readme.py runs the others."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import closing
 from pathlib import Path

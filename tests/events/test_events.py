@@ -1,7 +1,5 @@
 """The event log on whole nodes: what it records under faults, exactly once, and who may read it."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The rules by which the event log accepts observations, its bounds, and the outbox of a node."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each instance of a problem has its own start and end, and their number in the head row is bounded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import count
 from types import SimpleNamespace

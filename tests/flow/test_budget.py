@@ -1,7 +1,5 @@
 """A flood of calls gets only a share of each event loop iteration, which leaves time for the rest of the node."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests how an `IterationBudget` divides the iterations of the event loop among connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

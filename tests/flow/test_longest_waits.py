@@ -3,8 +3,6 @@
 Each subject gets a steady stream of patient and urgent items, and no other traffic that could end a delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import AsyncExitStack

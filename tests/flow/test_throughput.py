@@ -1,7 +1,5 @@
 """The simulated write throughput is limited by the disks, and grows with the number of nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.stack.scenarios.throughput import DISK_BYTES_PER_S, VALUE_BYTES, measure

@@ -7,8 +7,6 @@
 The last line of the output is a summary in JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

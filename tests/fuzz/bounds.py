@@ -1,7 +1,5 @@
 """Limits on the resources of one case. A decoder that hangs or exhausts memory is as bad as one that crashes."""
 
-from __future__ import annotations
-
 import resource
 import signal
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Each depends only on the seed and its own number. A failure is minimized, and reported with a command to reproduce it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The description of a fuzz target: its entry point, its documented errors, and the sources of its cases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """Falsifies genuine replica messages, as a node with a bug might."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 from random import Random
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The inputs of access control: credentials, the requests of the Access service, and the stored policy."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from google.protobuf.message import DecodeError

@@ -1,7 +1,5 @@
 """Backup files that were damaged after they were written."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """The decoder of a cache's fallback file."""
 
-from __future__ import annotations
-
 import zlib
 
 from ostraka._aio.cache import file_format

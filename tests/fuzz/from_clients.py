@@ -1,7 +1,5 @@
 """The decoders of input from clients: requests, frames of calls, commands and HTTP requests."""
 
-from __future__ import annotations
-
 import asyncio
 from http import HTTPStatus
 from random import Random

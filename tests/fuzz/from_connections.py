@@ -8,8 +8,6 @@ Two further targets have a port that is shared with an HTTP server. One runs suc
 detection of the protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

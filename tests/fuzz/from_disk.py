@@ -1,7 +1,5 @@
 """The decoders of the files and settings that a node and the command line read, which may have any content."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

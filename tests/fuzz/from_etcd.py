@@ -1,7 +1,5 @@
 """The decoders of input from etcd's clients: gRPC requests, JSON documents, HTTP connections and forwarded alarms."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The decoders of a Hello, in each state of a node, and of the node's saved list of known peers."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The SDK's decoders of input from nodes: frames of replies, responses to unary calls, and error details."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from codecs import BOM_UTF8

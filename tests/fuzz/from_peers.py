@@ -1,7 +1,5 @@
 """The decoders of input from other nodes: frames, hellos, replica messages, entries, layouts, snapshots, responses."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Decoders for the receipts of jobs, and for the takes that one node forwards to another."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from ostraka._aio.queue.messages import parse_receipt

@@ -1,7 +1,5 @@
 """The decoders of a recovery: the plan in a node directory, and the logs that the survivors send."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ostraka._transport import TransportError

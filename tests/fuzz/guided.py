@@ -5,8 +5,6 @@
 It stops at the first failure, and prints a command that reproduces it.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

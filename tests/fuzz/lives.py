@@ -8,8 +8,6 @@ There are three kinds of life, with different guarantees (see DESIGN.md):
 - lies: Members send edited or invented messages. Every replica keeps its own promises, and none crashes.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Collection
 from enum import Enum

@@ -4,8 +4,6 @@ See Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 
 pass over all pieces of each size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 TRIES_MAX = 2000

@@ -1,7 +1,5 @@
 """Mutates valid bytes into input that a buggy, unrelated or hostile program might send."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 

@@ -4,8 +4,6 @@ Fields may be absent, numbers are often boundary values, enum values may be unkn
 oneofs may be unset.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from random import Random

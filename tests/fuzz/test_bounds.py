@@ -1,7 +1,5 @@
 """Tests that a case that hangs or uses too much memory fails, and that the process's limits are restored."""
 
-from __future__ import annotations
-
 import resource
 import signal
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests that decoders raise only their documented errors, and that the fuzzer reports any other exception."""
 
-from __future__ import annotations
-
 import shlex
 from random import Random
 

@@ -1,7 +1,5 @@
 """Fuzzes the built-in RPC engine with a fixed seed, and tests that the fuzzer detects seeded bugs."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

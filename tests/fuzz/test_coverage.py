@@ -1,7 +1,5 @@
 """Tests that every function in the product that decodes bytes is covered by a `Decoder`."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests that each kind of life finds a bug seeded in the replicas, and minimizes it to a few messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from unittest.mock import patch
 

@@ -3,8 +3,6 @@
 Administrative RPCs are sent over the replica connections, and the others to the client port.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

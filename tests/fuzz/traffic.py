@@ -1,7 +1,5 @@
 """Records the traffic of a short run of a simulated cluster, as sample inputs grouped by kind."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Their messages pass through the codec and can arrive in any order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

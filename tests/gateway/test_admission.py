@@ -1,7 +1,5 @@
 """Admission control limits the number and size of calls in flight."""
 
-from __future__ import annotations
-
 from ostraka_server.config import Limits
 from ostraka_server.gateway.admission import DECODED_REJECTIONS_MAX, FLOOD_INTERVAL_S, Admission
 

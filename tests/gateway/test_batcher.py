@@ -1,7 +1,5 @@
 """Unary puts and gets share commands, and each caller still gets its own result."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The gateway: which calls it rejects, routes or parks, and that every call gets a reply."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import Status

@@ -1,7 +1,5 @@
 """A query for the outcome of a transaction never enters a session, which could not be written to the store."""
 
-from __future__ import annotations
-
 from ostraka.v1.common_pb2 import INVALID
 from ostraka.v1.exchange_pb2 import Command
 from tests.machine.commands import numbered, register

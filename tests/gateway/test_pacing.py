@@ -1,7 +1,5 @@
 """Calls beyond the window wait, and start in an order that is fair to their connections."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import OVERLOADED

@@ -1,7 +1,5 @@
 """A node that has applied only some splits still maps every key to exactly one shard."""
 
-from __future__ import annotations
-
 from itertools import pairwise, product
 from random import Random
 

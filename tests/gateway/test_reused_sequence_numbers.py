@@ -1,7 +1,5 @@
 """A request that reuses a sequence number gets the first response or an error, and never crashes a node."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import INVALID

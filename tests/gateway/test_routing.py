@@ -1,7 +1,5 @@
 """Whole nodes serve requests for shards that they do not host, cannot reach directly, or that are slow."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

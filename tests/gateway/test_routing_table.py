@@ -1,7 +1,5 @@
 """The routing table: which shard serves a key, and how the table follows changes of the layout."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

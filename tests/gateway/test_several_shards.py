@@ -1,7 +1,5 @@
 """How the gateway routes, broadcasts or rejects calls when there are several shards."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -3,8 +3,6 @@
 The node in these tests has no replicas. The tests fill its routing table directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from ostraka.errors import Status

@@ -1,7 +1,5 @@
 """The number of the next shard is published before a split needs it, and no number is used twice."""
 
-from __future__ import annotations
-
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.gateway.routing import LAYOUT_KEY, SYSTEM_GROUP, Layout
 from tests.rigs.clocks import VirtualClock, virtual_time

@@ -1,7 +1,5 @@
 """The tally counts the outcomes of calls, using only the labels that the API defines."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ostraka.v1.common_pb2 import ErrorDetail, Reason

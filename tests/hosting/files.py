@@ -1,7 +1,5 @@
 """A hosted node whose stores are real files."""
 
-from __future__ import annotations
-
 from ostraka._util.clock import next_turn
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import open_log

@@ -1,7 +1,5 @@
 """The replicas of several nodes on virtual time. The test plays the control plane, and the network has no delay."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace

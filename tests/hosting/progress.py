@@ -1,7 +1,5 @@
 """Delivers snapshots to hosted replicas, and observes their progress."""
 
-from __future__ import annotations
-
 from ostraka_server.disk.store import complete, take
 
 

@@ -1,7 +1,5 @@
 """Calls that wait at a shard during a split are rerouted if their keys now belong to the child shard."""
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import BY_VALUE, RangeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, LocksRequest, WaitRequest

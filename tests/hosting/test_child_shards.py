@@ -1,7 +1,5 @@
 """A child shard serves immediately from its parent's store and later from its own, despite restarts and failures."""
 
-from __future__ import annotations
-
 import asyncio
 from errno import EIO
 from itertools import count

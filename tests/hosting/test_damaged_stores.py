@@ -1,7 +1,5 @@
 """A node never serves data from a corrupted store, and rebuilds the replica from its log or its peers."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

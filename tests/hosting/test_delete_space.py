@@ -1,7 +1,5 @@
 """The estimate behind the floor of the disk reserve covers what a delete really writes to a full disk."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from random import Random
 

@@ -1,7 +1,5 @@
 """A node deletes a replica once the shard no longer needs it, and its tombstone keeps later replicas safe."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """A disk is slow if it spends much time in syncs above a floor, which take several times as long as on other nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.hosting.disk_monitor import CHECK_INTERVAL_S

@@ -1,7 +1,5 @@
 """The rule by which history yields to work that needs its space."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Clients do not wait for one node's log, and lose nothing that a node has acknowledged ahead of it."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

@@ -1,7 +1,5 @@
 """A node copies the shards that name it, enters epochs only with their state, and routes by notices meanwhile."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """A leader ends its epoch when that is requested and safe, and explains what it waits for until then."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

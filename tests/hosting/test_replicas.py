@@ -1,7 +1,5 @@
 """How a node opens its replicas. The simulated cluster tests their behavior afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

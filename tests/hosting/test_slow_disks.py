@@ -1,7 +1,5 @@
 """Complete nodes with slow disks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Splits that coincide with snapshots, shutdowns, damage or a lack of disk space."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """Snapshots of shards that were split: which are installed immediately, and which must wait."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Each slow condition meets a second event: writers that never pause, a fetch, a node that is down, or a transfer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

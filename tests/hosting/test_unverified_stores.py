@@ -1,7 +1,5 @@
 """A restarted replica votes while its store is being verified, and does nothing else."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The verification of real store files in threads. The simulator tests what the replicas do meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

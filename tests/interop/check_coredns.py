@@ -1,7 +1,5 @@
 """CoreDNS serves address records from the store, also after the leader is killed."""
 
-from __future__ import annotations
-
 import json
 
 from ostraka.testing._devcluster.ports import reserved

@@ -1,7 +1,5 @@
 """The recipes of etcd's Go client keep their invariants while the leader is killed. concurrency.go checks them."""
 
-from __future__ import annotations
-
 from subprocess import PIPE
 
 import pytest

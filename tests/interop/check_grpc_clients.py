@@ -5,8 +5,6 @@ prints one line with the `Result` of each repetition. The cases are therefore wr
 Set OSTRAKA_RPC_ENGINE=grpcio to see whether a failure is specific to the built-in engine.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Helm installs and upgrades the chart in a real control plane, whose pods run on a stand-in for the kubelet."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

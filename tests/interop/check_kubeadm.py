@@ -1,7 +1,5 @@
 """kubeadm accepts the cluster as an external etcd. It requests /version from the endpoints that are meant for gRPC."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

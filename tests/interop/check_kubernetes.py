@@ -1,7 +1,5 @@
 """kube-apiserver stores objects, lists them in pages, watches and compacts while the leader is killed."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ The check also prints the CPU time of each store's three nodes for the same work
 fixed number of writes. `BENCH_ETCD` selects another etcd than Debian's.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import itertools

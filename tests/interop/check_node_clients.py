@@ -1,7 +1,5 @@
 """grpcurl, etcdctl and the SDK of the previous release work with real nodes, with and without mutual TLS."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Patroni keeps its primary when the store's leader is killed, and promotes the replica when the primary dies."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Traefik reads its routes from the store, and its watch follows changes after the leader is killed."""
 
-from __future__ import annotations
-
 from ostraka.testing._devcluster.ports import find_free
 from tests.interop.programs import Programs, until
 from tests.interop.store import Store, fetch

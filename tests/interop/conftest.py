@@ -4,8 +4,6 @@ The checks are in files named check_*.py, so pytest collects them only with `-o 
 share their clusters, and each uses keys of its own.
 """
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The pods that the real controllers create run as the containers of `tests/deploy
 readiness probes are run, and no container is restarted.
 """
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

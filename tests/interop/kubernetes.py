@@ -1,7 +1,5 @@
 """Runs the control plane of Kubernetes, without nodes."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import ssl

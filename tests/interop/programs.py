@@ -1,7 +1,5 @@
 """Runs the installed programs with an environment of their own, and waits for their effects."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import signal

@@ -1,7 +1,5 @@
 """Starts nginx or HAProxy in front of one gRPC server. Each opens its own HTTP/2 connections to the server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -5,8 +5,6 @@ Usage: python -m tests.interop.service ENGINE ADDRESS AGING_ADDRESS [CERTIFICATE
 Connections to AGING_ADDRESS get GOAWAY after `AGE_MS`. With a directory of CERTIFICATES, both ports require mutual TLS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

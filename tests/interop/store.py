@@ -1,7 +1,5 @@
 """The clusters that the programs use in place of etcd."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """A lease with the shortest TTL that the manual recommends survives a frozen leader, whenever it freezes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Leases and the locks of dead holders expire on time in a cluster that receives no requests (L9)."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """A client that waits for a lock at a partitioned leader moves to the new leader in time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

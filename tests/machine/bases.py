@@ -1,7 +1,5 @@
 """The simplest implementation of `Base`, which keeps the checkpoint in dicts, and helpers for state machine tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any

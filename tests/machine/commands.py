@@ -1,7 +1,5 @@
 """Commands and entries as a leader would propose them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

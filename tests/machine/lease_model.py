@@ -1,7 +1,5 @@
 """A naive model of leases and locks as the API describes them, without limits, a deadline index or a store."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

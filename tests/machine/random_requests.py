@@ -1,7 +1,5 @@
 """Generates random commands of all kinds for a state machine, and compares their results."""
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import UpdateRequest
 from ostraka_server.commands.result_codec import encode_result

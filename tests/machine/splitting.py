@@ -1,7 +1,5 @@
 """Splits shards with the entries that a leader would propose."""
 
-from __future__ import annotations
-
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
 from ostraka_server.wire.entry_pb2 import Entry, Split

@@ -1,7 +1,5 @@
 """Under random commands of all kinds, a replica that flushes, reclaims and restarts matches one that does not."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from random import Random
 

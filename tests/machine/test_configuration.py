@@ -1,7 +1,5 @@
 """Seals change a group's epoch and voters, which survive restarts and are inherited by child shards."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands that exist for etcd's API: pins, exclusive grants, pages of a lease's keys and signed lease ids."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import INVALID, LEASE_EXISTS, PERMISSION_DENIED

@@ -1,7 +1,5 @@
 """A shard's key range: its boundaries, and how a split changes it."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1 import common_pb2

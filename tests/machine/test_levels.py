@@ -1,7 +1,5 @@
 """How a shard's feature level is raised, and what that changes."""
 
-from __future__ import annotations
-
 import struct
 from hashlib import blake2b
 

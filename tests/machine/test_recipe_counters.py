@@ -1,7 +1,5 @@
 """After a restore or a recovery, the counters of recipes skip the numbers that the lost writes may have used."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import OUT_OF_BOUNDS

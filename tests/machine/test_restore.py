@@ -1,7 +1,5 @@
 """The steps of a restore, as one shard's state machine executes them."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """etcd's revisions, versions, range ends and deletes, case by case."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

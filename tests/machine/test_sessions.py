@@ -1,7 +1,5 @@
 """A retried write takes effect only once, whatever happens to the machine and the client in between."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1 import common_pb2

@@ -1,7 +1,5 @@
 """Splitting a shard: what each side keeps and drops, and that restarts make no difference."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

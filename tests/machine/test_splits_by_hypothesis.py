@@ -1,7 +1,5 @@
 """After any number of splits, the shards together match a machine that is never split."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from hypothesis import settings

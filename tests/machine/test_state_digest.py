@@ -1,7 +1,5 @@
 """The digest is equal for equal states, and differs as soon as an entry has had a different effect."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command

@@ -1,7 +1,5 @@
 """Updates: increments and changes of a key's expiry, by the rules U1 to U7 of machine/DESIGN.md."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import CLAIMED, INVALID, NO_SUCH_KEY, NO_SUCH_LEASE, NOT_A_COUNTER, TOO_LARGE

@@ -1,7 +1,5 @@
 """The meters of quotas equal the size of the stored keys and values, whatever happens while they measure."""
 
-from __future__ import annotations
-
 from itertools import product
 from random import Random
 

@@ -1,7 +1,5 @@
 """Nodes are added, replaced and removed while the cluster serves requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Sizes fall into buckets whose upper bounds are inclusive, as Prometheus's are."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """How the registry reads and exposes metrics."""
 
-from __future__ import annotations
-
 import asyncio
 
 from prometheus_client import REGISTRY

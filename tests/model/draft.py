@@ -1,7 +1,5 @@
 """Executes one request on a copy of the state, which becomes the shard's state if the request changed it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import Any
 

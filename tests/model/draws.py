@@ -3,8 +3,6 @@
 It draws only integers and choices, because Hypothesis also acts as the random source, and its floats are not uniform.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Any

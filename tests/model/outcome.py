@@ -1,7 +1,5 @@
 """The outcome of a request: the API's reply message, or a rejection."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ostraka.v1.common_pb2 import Reason

@@ -1,7 +1,5 @@
 """The model of range requests, which naively scans, filters, sorts and truncates all keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

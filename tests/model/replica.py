@@ -1,7 +1,5 @@
 """The real state machine on a real store, with the flushes, restarts and snapshots that a node performs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ostraka.v1.common_pb2 import Reason

@@ -1,7 +1,5 @@
 """Generates random commands for a shard, some of them invalid."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ostraka.v1.exchange_pb2 import Actor, Command

@@ -1,7 +1,5 @@
 """Seeded runs of random steps. Each step has its own generator, so omitting one does not change the others."""
 
-from __future__ import annotations
-
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Generates writes with random sequence numbers for a few clients: new, repeated, premature and expired ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ostraka.v1.exchange_pb2 import Command

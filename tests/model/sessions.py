@@ -1,7 +1,5 @@
 """The model of client sessions. It discards state only when the rules of the API require it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ostraka.v1.common_pb2 import Reason

@@ -1,7 +1,5 @@
 """Identifies malformed requests, which are invalid in every state of the shard."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ostraka.v1.exchange_pb2 import TxnsRequest

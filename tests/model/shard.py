@@ -4,8 +4,6 @@ It is written from proto/ostraka/v1, not from the code that it is compared with.
 only the revision of a header and the reason of an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

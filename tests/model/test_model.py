@@ -1,7 +1,5 @@
 """Tests that the state machine matches the model for any requests, flushes and restarts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack

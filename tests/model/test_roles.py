@@ -1,7 +1,5 @@
 """One key in several roles of one staged part: its claims are the union of what each role needs, in any order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import permutations
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Generates short random transactions, some of them nested or malformed."""
 
-from __future__ import annotations
-
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.kv_pb2 import Compare, Operation, TxnRequest
 from tests.model.draws import UNKNOWN_ENUM_VALUE, Draws, Options

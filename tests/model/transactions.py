@@ -1,7 +1,5 @@
 """The model of transactions: which lists of operations are invalid, and whether a compare holds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import combinations
 from operator import eq, gt, lt, ne

@@ -4,8 +4,6 @@ Each replica independently flushes, restarts and installs the other's snapshot. 
 is compared with the model's, and the results and digests of the replicas are compared with each other.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from random import Random

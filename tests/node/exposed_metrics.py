@@ -1,7 +1,5 @@
 """The metrics that a node exposes after it has served some requests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import cast

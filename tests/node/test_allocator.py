@@ -1,7 +1,5 @@
 """A node reuses the memory of large messages."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

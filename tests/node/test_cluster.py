@@ -1,7 +1,5 @@
 """The behavior that a client sees from complete simulated nodes, mostly without faults."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

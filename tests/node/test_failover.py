@@ -1,7 +1,5 @@
 """A leader whose process dies is replaced within 150 ms, and connections that end for other reasons depose nobody."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable

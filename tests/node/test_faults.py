@@ -1,7 +1,5 @@
 """Nodes crash, are partitioned or hand over leadership. No acknowledged write is lost, and every call ends."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

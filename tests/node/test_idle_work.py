@@ -1,7 +1,5 @@
 """An idle cluster does little work. Unlike CPU time, the number of events does not depend on the machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.config import Log, Paxos

@@ -1,7 +1,5 @@
 """The limits on clients follow from the memory that the process may use."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.config import Limits

@@ -1,7 +1,5 @@
 """A node's Prometheus metrics have conventional names and units, and the node's actual values."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

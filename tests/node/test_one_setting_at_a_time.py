@@ -1,7 +1,5 @@
 """Settings that the simulator's plans change together, and on all nodes, also work singly and on one node."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import fields, replace
 

@@ -1,7 +1,5 @@
 """The connection limit adapts to the operating system's limit on open files."""
 
-from __future__ import annotations
-
 import resource
 from dataclasses import replace
 

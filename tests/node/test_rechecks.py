@@ -1,7 +1,5 @@
 """A running node reports within 10 s what would keep it from starting again, and nothing that passes within 5 s."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Starts replicas in a given epoch, and collects their messages."""
 
-from __future__ import annotations
-
 from ostraka_server.epochs import Configuration
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.paxos.messages import Send

@@ -3,8 +3,6 @@
 README.md in transcripts/ explains the notation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ostraka_server.epochs import SEAL_TAG, round_before

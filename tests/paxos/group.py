@@ -3,8 +3,6 @@
 After every step, the group checks that no two replicas have decided different values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ostraka_server.paxos import PaxosConfig

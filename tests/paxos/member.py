@@ -3,8 +3,6 @@
 Holding the disk exposes the persistence boundaries: iterations queue up behind the sync, and a crash loses them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """Constructs a single replica from its stored state."""
 
-from __future__ import annotations
-
 from ostraka_server.epochs import Configuration
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from tests.paxos.member import SteadyRandom

@@ -11,8 +11,6 @@ Times are in milliseconds, and replicas are numbers. A command that ends in `qui
 messages. transcripts/README.md lists the commands.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass

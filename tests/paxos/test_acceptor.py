@@ -1,7 +1,5 @@
 """Tests of the acceptor's three rules, and of the records that each change makes durable."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.paxos import Durable, Ready

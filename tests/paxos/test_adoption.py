@@ -1,7 +1,5 @@
 """Tests of the entries that a new leader adopts. The last test checks the theorem that a chosen value stays chosen."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import pytest

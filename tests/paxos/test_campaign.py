@@ -1,7 +1,5 @@
 """Tests of how a campaign counts pre-votes and promises."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.paxos.campaign import Campaign, CampaignPhase

@@ -1,7 +1,5 @@
 """Tests of when a lagging replica fetches decided entries, and from which peer."""
 
-from __future__ import annotations
-
 from ostraka_server.paxos.catchup import CatchUp
 
 DELAY, TIMEOUT = 1.0, 5.0

@@ -1,7 +1,5 @@
 """Tests that `PaxosConfig` rejects inconsistent settings and names them in the error."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.paxos import PaxosConfig

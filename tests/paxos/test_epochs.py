@@ -1,7 +1,5 @@
 """The rules of epochs that the transcripts cannot show."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.epochs import ROUNDS_PER_EPOCH, Configuration, encode_seal, ends_epoch, next_configuration

@@ -1,7 +1,5 @@
 """Tests of a leader's evidence that an entry was lost, and of its limit for a slow follower."""
 
-from __future__ import annotations
-
 from ostraka_server.paxos.acceptor import AHEAD_BYTES_MAX, AHEAD_ENTRIES_MAX
 from ostraka_server.paxos.follower import Follower
 from ostraka_server.paxos.messages import HeartbeatAck

@@ -1,7 +1,5 @@
 """Tests of how the first epoch forms, under all message orders and crashes, and of which nodes are rejected."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of idle heartbeats, which bypass the iteration only if the replica has no other work and learns nothing new."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

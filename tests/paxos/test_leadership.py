@@ -1,7 +1,5 @@
 """Tests of a leader's window, vote counting, retransmission and tracking of active followers."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.paxos import Durable, PaxosConfig, Ready

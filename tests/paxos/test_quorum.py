@@ -1,7 +1,5 @@
 """Tests of the size of a majority."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of which heartbeat acknowledgements confirm which reads."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.paxos.reads import ReadRound, ReadRounds

@@ -1,7 +1,5 @@
 """Scripts that try to make a replica violate its rules. The group checks that all replicas decide the same values."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.paxos import Durable, PaxosConfig, Replica

@@ -1,7 +1,5 @@
 """Tests that retransmission restores service promptly after messages were lost."""
 
-from __future__ import annotations
-
 from ostraka_server.paxos import PaxosConfig
 from tests.paxos.script import play
 

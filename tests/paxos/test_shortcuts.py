@@ -3,8 +3,6 @@
 A state is reached by a short sequence of events, so each kind of pending work occurs never, once and several times.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import fields, is_dataclass

@@ -1,7 +1,5 @@
 """A step of an election or a transfer that is slow but succeeds is allowed to finish. A lost one is repeated soon."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

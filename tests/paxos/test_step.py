@@ -3,8 +3,6 @@
 Valid responses to the replica's own messages are mixed in, so that runs reach campaigns and leaderships.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Compares each transcript with the actual behavior. `--rewrite` updates them; review the diff before committing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A handshake on storage in memory, and the Hellos of the other nodes of its cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """A replica transport that listens on a real socket."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

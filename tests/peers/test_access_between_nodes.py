@@ -1,7 +1,5 @@
 """With access control on, nodes still serve each other, and no client can act as a node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The replica transport over real sockets: the initial Hello, malformed input, and reconnection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """A cluster works with the documented firewall rules, which admit the nodes only to each other's replica ports."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """Cluster formation with real handshakes over simulated connections, and faults during it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """`ostraka init` forms a cluster of the nodes in `members`, with whole nodes on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Frames between nodes are reassembled from arbitrary fragments, and invalid data is detected before it is used."""
 
-from __future__ import annotations
-
 import struct
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """How a node handles individual Hellos. `test_joining.py` covers whole clusters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import permutations
 from typing import Any

@@ -1,7 +1,5 @@
 """Joining, addresses and removal, with whole nodes on virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Readiness and relays according to the reports. The simulator's test_ready_links.py covers the rest."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ostraka_server.peers.links import REPORT_EXPIRY_S, Links

@@ -1,7 +1,5 @@
 """How a node tracks the feature levels of the other nodes, and which nodes it excludes because of them."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.levels import HIGHEST, MINIMUM, UnknownLevel

@@ -1,7 +1,5 @@
 """Wrong endpoints, addresses and data directories, with whole nodes on virtual time."""
 
-from __future__ import annotations
-
 import logging
 import re
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Requests over a replica connection: batching, truthful outcomes, cancellation and flow control."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import Reason

@@ -1,7 +1,5 @@
 """Tests of replication over distant, slow and lossy links, with the default settings. See `tiers/links.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that bulk data shares a connection fairly, fills it, and does not delay small messages."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

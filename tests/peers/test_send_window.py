@@ -1,7 +1,5 @@
 """Both ends of a real connection, joined by a link whose unlimited buffers they cannot see."""
 
-from __future__ import annotations
-
 import asyncio
 from math import ceil
 from unittest.mock import Mock

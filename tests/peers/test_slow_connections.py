@@ -1,7 +1,5 @@
 """Slow name lookups and slow handshakes delay a connection but do not prevent it, and failures are logged."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

@@ -1,7 +1,5 @@
 """The RPCs between nodes, with whole nodes on virtual time: their routes, outcomes, deadlines and cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs and inspects whole nodes on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A model of a cluster for testing placement: copies and moves complete when the test says so."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

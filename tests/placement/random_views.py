@@ -1,7 +1,5 @@
 """Checks placement on random views. `python -m tests.placement.random_views 10000` runs that many seeds."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The validation of requests to change the nodes and the placement."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

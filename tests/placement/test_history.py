@@ -1,7 +1,5 @@
 """The timing rules of placement: dead and flapping nodes, stuck moves and cooldowns."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.config.sections import Placement

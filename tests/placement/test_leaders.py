@@ -1,7 +1,5 @@
 """Moves of replicas do not work against the preferred zone for leaders."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.placement.changes import Rejection

@@ -1,7 +1,5 @@
 """The steps of placement, its rate limits, and the conditions for removals."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

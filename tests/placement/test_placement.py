@@ -1,7 +1,5 @@
 """Each shard is on three of N nodes, and the cluster moves, repairs and balances replicas while it serves requests."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial

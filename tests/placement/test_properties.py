@@ -1,7 +1,5 @@
 """The invariants of placement hold under seeded random sequences of requests, failures and partly completed changes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """One rank orders the voters of a group by their fitness, speed, zone and distance."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.membership.directory import Directory, NodeRecord

@@ -4,8 +4,6 @@ This finds uses of missing modules and attributes. It adds only the parts of Win
 It cannot reproduce the behaviour of another kernel.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 # The libraries are imported first, because they detect the platform at import and must still work on Linux.

@@ -1,7 +1,5 @@
 """The code paths that only macOS or Windows take, with those systems' calls replaced by fakes."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

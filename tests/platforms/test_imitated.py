@@ -1,7 +1,5 @@
 """`ostraka dev` without what macOS lacks, used by the SDK and the commands without what Windows lacks."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Storage quotas on whole nodes: what they reject, what keeps working, and their usage under faults."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from pathlib import Path

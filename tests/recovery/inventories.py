@@ -1,7 +1,5 @@
 """The reports of the nodes that have survived the loss of a quorum."""
 
-from __future__ import annotations
-
 from ostraka.v1.recovery_pb2 import InspectedReplica, InspectResponse
 from ostraka_server.membership.directory import Directory, NodeRecord
 from ostraka_server.recovery.plan import Inventory

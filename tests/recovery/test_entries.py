@@ -1,7 +1,5 @@
 """The entries that a recovery forces, and their effect on consensus and the state machine."""
 
-from __future__ import annotations
-
 from ostraka.v1.recovery_pb2 import KnownShard, LogPage, RecoveryPlan
 from ostraka_server.epochs import Configuration, encode_seal
 from ostraka_server.gateway.routing import LAYOUT_KEY

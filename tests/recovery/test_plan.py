@@ -1,7 +1,5 @@
 """The plan follows from the survivors' reports."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.recovery_pb2 import GroupRecovery, InspectedReplica

@@ -1,7 +1,5 @@
 """A cluster that has permanently lost a quorum continues after `recover`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The public names of the SDK, and the objects that the pages of the API reference describe."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import ModuleType
 

@@ -1,7 +1,5 @@
 """The tables of docs/reference/metrics.md, which are generated from the metrics that a node exports."""
 
-from __future__ import annotations
-
 import re
 from functools import cache, partial
 from typing import NamedTuple

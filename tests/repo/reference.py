@@ -1,7 +1,5 @@
 """Reference tables in the documents that are generated from the code."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from itertools import groupby

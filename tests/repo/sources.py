@@ -1,7 +1,5 @@
 """Access to the repository's hand-written Python files, for the tests that apply a rule to all of them."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The pages of the API reference name every public object once. test_site.py checks the pages that are built."""
 
-from __future__ import annotations
-
 import importlib
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The documents are indexed, and every command, file and link that they mention exists."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tomllib

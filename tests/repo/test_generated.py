@@ -1,7 +1,5 @@
 """The generated blocks in the documents match the code and the stored results. `--rewrite` updates them."""
 
-from __future__ import annotations
-
 import pytest
 
 from scripts import api_reference, report

@@ -1,7 +1,5 @@
 """Checks in a fresh interpreter what an import loads, because import-linter does not follow `__init__` files."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

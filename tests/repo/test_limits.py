@@ -3,8 +3,6 @@
 The page lists only the limits that users can reach. An internal bound needs no entry there or here.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 

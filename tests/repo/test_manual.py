@@ -1,7 +1,5 @@
 """The wheel contains the manual, including every page and section that a message names."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator

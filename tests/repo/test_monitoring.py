@@ -1,7 +1,5 @@
 """The dashboard matches the script that generates it, and each alert has an entry in the runbook."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Dependencies are pinned by hash. No file names a package index, because each machine configures its own."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -3,8 +3,6 @@
 Constructors are exempt, because they list an object's parts, and compressing that list makes it harder to read.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No SQL statement has numbered parameters, which Python 3.12.0 to 3.12.3 mistake for named ones, and warn about."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The checked-in stubs match those that are generated from proto/."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

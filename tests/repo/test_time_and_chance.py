@@ -3,8 +3,6 @@
 Ruff bans functions such as `asyncio.sleep` by name. This test covers what it cannot see: methods and keyword arguments.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 

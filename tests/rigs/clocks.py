@@ -4,8 +4,6 @@ Prefer `VirtualClock`, with the decorator `virtual_time`. Use `ManualClock` in a
 loop also serves real sockets or threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import selectors

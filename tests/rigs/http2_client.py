@@ -10,8 +10,6 @@ The client reads only while the test waits for something. It fails the test if t
 or the frame size, or continues a stream that has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import struct

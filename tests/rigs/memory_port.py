@@ -6,8 +6,6 @@ assert (await client.call(UNARY, b"hello")).messages == [b"hello"]
 await port.close()
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections import Counter

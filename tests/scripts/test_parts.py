@@ -1,7 +1,5 @@
 """`make soak` fails if a campaign fails."""
 
-from __future__ import annotations
-
 import sys
 from importlib.util import find_spec
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The test bed of `bench.sites` really delays and limits the traffic between real nodes."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The survey's rows keep working as the SDK changes, and its summary follows from the figures."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

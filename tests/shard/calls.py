@@ -1,7 +1,5 @@
 """Commands as a client sends them, and a call that records its replies."""
 
-from __future__ import annotations
-
 from ostraka.v1.common_pb2 import BOUNDED, SERIALIZABLE, Strength
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.kv_pb2 import DeleteRequest, GetRequest, GetsRequest, PutRequest, RangeRequest

@@ -1,7 +1,5 @@
 """A running driver of one group, over fakes that record its actions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

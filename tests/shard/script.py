@@ -1,7 +1,5 @@
 """One replica of a group, on node n1. The test plays the other members, on n2 and n3."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import cast

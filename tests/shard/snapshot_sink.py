@@ -1,7 +1,5 @@
 """Delivers a test's messages to a replica's snapshot sink."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from tempfile import TemporaryDirectory

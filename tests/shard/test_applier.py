@@ -1,7 +1,5 @@
 """The backlog of entries to apply is ordered and bounded. Entries that are not in memory are read from the log."""
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
 from ostraka_server.levels import Level

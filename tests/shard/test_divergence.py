@@ -1,7 +1,5 @@
 """A digest is judged as soon as a majority is available to compare it with."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

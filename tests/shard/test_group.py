@@ -1,7 +1,5 @@
 """A replica with its state machine: which calls it executes, which it reroutes, and when it replies."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import Reason

@@ -1,7 +1,5 @@
 """Deletes that take many steps, in a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 

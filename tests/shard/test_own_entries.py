@@ -1,7 +1,5 @@
 """The entries that a leader proposes without a client's write: feature level changes and splits."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.levels import HIGHEST, MINIMUM

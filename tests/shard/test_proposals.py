@@ -1,7 +1,5 @@
 """The states of a write (queued, proposed, settled and expired), and the reply that it gets in each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
 

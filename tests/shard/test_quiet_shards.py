@@ -1,7 +1,5 @@
 """The calls that wait at a replaced leader end soon and truthfully, even if nobody else writes to the shard."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.stack.scenarios.quiet_shard import Api, Case, Outage, replace_the_leader

@@ -1,7 +1,5 @@
 """A replica's readiness, which indicates whether calls would have to wait."""
 
-from __future__ import annotations
-
 from ostraka_server.paxos.messages import Accept, Heartbeat
 from ostraka_server.shard.status import READY_LAG_S, reaches_quorum, why_not_ready
 from ostraka_server.values import Ballot, Entry

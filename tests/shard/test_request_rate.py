@@ -1,7 +1,5 @@
 """The rates of writes and reads, averaged over several seconds."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.shard.status import RATE_DECAY_S, RequestRate

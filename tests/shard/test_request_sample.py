@@ -1,7 +1,5 @@
 """The sample of a busy shard's requests: its size, and the weight of each kind of request."""
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.call import Call
 from ostraka_server.shard.request_sample import KEYS_MAX, RequestSample

@@ -1,7 +1,5 @@
 """Leaders that are running, but have a long backlog of work."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.stack.simulator.cluster import Cluster, run

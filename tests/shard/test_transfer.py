@@ -1,7 +1,5 @@
 """Leader transfers succeed, are rejected, or time out."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

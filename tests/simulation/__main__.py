@@ -1,7 +1,5 @@
 """Runs clusters under seeded faults. Exits with 1 if an invariant is violated or a run is not reproducible."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

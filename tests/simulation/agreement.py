@@ -4,8 +4,6 @@ The checker derives each epoch's voters from the chosen log itself, and shares n
 is not empty must be unique to its command.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress

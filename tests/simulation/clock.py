@@ -1,7 +1,5 @@
 """The clocks of one machine. The monotonic clock can drift and jump ahead; the wall clock can also be set back."""
 
-from __future__ import annotations
-
 from tests.simulation.timeline import Timeline
 
 NANOSECOND = 1e-9

@@ -1,7 +1,5 @@
 """Counts the fault classes that fired, alone and in pairs, so that a broken injector is noticed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from itertools import combinations

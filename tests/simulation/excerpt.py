@@ -1,7 +1,5 @@
 """The options that select a part of a drawn plan. Together with the seed, they reproduce a shrunk plan."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Checks P6 and P8: all replicas apply the same chosen prefix, and treat only chosen slots as decided."""
 
-from __future__ import annotations
-
 import hashlib
 
 from tests.simulation.agreement import Agreement

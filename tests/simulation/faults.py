@@ -1,7 +1,5 @@
 """The fault classes of all tiers. `number` is the class's number in DESIGN.md, which related classes share."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -1,7 +1,5 @@
 """Checks the results that clients see: acknowledged commands are chosen, and reads are not stale (P10)."""
 
-from __future__ import annotations
-
 from tests.simulation.agreement import Agreement
 from tests.simulation.violation import Violation
 

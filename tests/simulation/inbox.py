@@ -1,7 +1,5 @@
 """Delivers events to a process immediately, or queues them while the process is paused."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable
 from random import Random

@@ -1,7 +1,5 @@
 """Injects the faults of a plan at their times until it is stopped. Each injection has its own random stream."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from random import Random

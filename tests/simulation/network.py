@@ -4,8 +4,6 @@ It does not depend on the types of messages or replicas. A link is one direction
 link stay in order unless the `Conditions` reorder them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Faults are data that is drawn with the plan. Each fault has its own random strea
 others. This makes it possible to shrink a failing plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """Shows a progress bar if standard error is a terminal, and otherwise prints a line periodically."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 A recorder receives only host numbers (of replicas, nodes and clients), virtual times, and objects to format as text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from enum import Enum
 

@@ -1,7 +1,5 @@
 """The report of a failed run: the violation, the preceding events, and the command to reproduce it."""
 
-from __future__ import annotations
-
 from tests.simulation.plan import Plan
 from tests.simulation.subject import Subject
 from tests.simulation.tier import Outcome

@@ -8,8 +8,6 @@ Removing one fault changes the timing of all later events. A bug that needs a ra
 because most smaller plans do not trigger it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from math import ceil

@@ -4,8 +4,6 @@ The protocol tier runs three replicas with 10 commands/s and all network faults.
 operations/s from SDK clients and no faults. Both are measured in CPU time on one core.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import replace

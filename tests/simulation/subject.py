@@ -1,7 +1,5 @@
 """The subject of a simulation: a tier with an optional seeded bug."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import nullcontext
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Runs a campaign of many seeds, summarizes it, and repeats a sample to check determinism."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

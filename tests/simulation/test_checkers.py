@@ -1,7 +1,5 @@
 """Tests that the checkers report violations and accept correct runs. With three replicas, two votes are a quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

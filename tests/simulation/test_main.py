@@ -1,7 +1,5 @@
 """Tests that the runner reports violations and how to reproduce them."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import cache

@@ -1,7 +1,5 @@
 """Tests that a campaign runs the requested seeds, sums their results, and repeats a sample."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The interface of a tier. Campaigns, the shrinker, diagrams and seeded bugs depend only on this interface."""
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """All tiers, by name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.simulation.protocol.tier import ProtocolTier

@@ -1,7 +1,5 @@
 """Virtual time as a heap of scheduled calls. Calls for the same instant run in the order of scheduling."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 

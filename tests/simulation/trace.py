@@ -1,7 +1,5 @@
 """The trace of a run: a hash of all events, the text of the last events, and named counters."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter, deque
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The exception for a violated invariant."""
 
-from __future__ import annotations
-
 
 class Violation(Exception):
     """A violation of an invariant.

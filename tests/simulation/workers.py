@@ -1,7 +1,5 @@
 """Runs seeds on several cores, with a bounded queue, and returns the results in order."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """A node's load report, with inputs that the test controls."""
 
-from __future__ import annotations
-
 from ostraka.errors import Status, to_wire
 from ostraka.v1.common_pb2 import NO_LEADER
 from ostraka.v1.exchange_pb2 import Reply

@@ -1,7 +1,5 @@
 """Samples of a node's calls: each covers only its own interval, and the oldest are discarded."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import Status

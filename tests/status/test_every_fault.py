@@ -3,8 +3,6 @@
 The command line and the status page are asked at each running node, with and without access control.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import combinations, permutations

@@ -1,7 +1,5 @@
 """The metric behind OstrakaLeaderUnstable counts new leaders, and not the loss of contact with the same one."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.stack.simulator.cluster import Cluster, run

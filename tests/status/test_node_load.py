@@ -1,7 +1,5 @@
 """A node's load report."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import Status, to_wire

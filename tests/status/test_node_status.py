@@ -1,7 +1,5 @@
 """A starting node is healthy only once it is ready. Later, a failed shard does not make it unhealthy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import count
 

@@ -1,7 +1,5 @@
 """How gRPC's `weighted_round_robin` shares calls among three nodes, given their reports. Node 0 is the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

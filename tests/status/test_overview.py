@@ -1,7 +1,5 @@
 """The data of the status page is current, for this node and for the others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """A node is ready only if its links work in both directions, and a failed node does not make the others unready."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.peers.links import GRACE_S, REPORT_EXPIRY_S

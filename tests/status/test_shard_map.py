@@ -1,7 +1,5 @@
 """The status page and the metrics judge the placement from the Nodes report."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka._protocol.health.survey import Survey

@@ -1,7 +1,5 @@
 """Slow syncs are blamed on the disk only if the event loop was running meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The long computations of reports run in steps, and lists describe only the items that they may show."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from math import inf

@@ -1,7 +1,5 @@
 """The verdict follows what clients experience, and the command line and the status page agree on it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs pytest in a user's project, which loads the test kit."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

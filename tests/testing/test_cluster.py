@@ -1,7 +1,5 @@
 """`ostraka.testing.Cluster` injects real faults, recovers from them, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

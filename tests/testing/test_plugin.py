@@ -1,7 +1,5 @@
 """The pytest plugin, as a user's project loads it: through the entry point in pyproject.toml, in a new process."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Issues certificates, and tries them in real handshakes."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import subprocess

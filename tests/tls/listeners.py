@@ -1,7 +1,5 @@
 """A node's TLS settings and certificates, and a protocol for its listeners."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

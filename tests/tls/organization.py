@@ -1,7 +1,5 @@
 """The certificates of an organization that has one root CA and several intermediate CAs."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Renews a node's certificate in place, with or without faults."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How a node loads and uses its certificates."""
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A node knows the expiry of the CAs and of the client certificates that its connections depend on."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """A node keeps its certificate if the renewed one has a fault that it lacks, and otherwise takes the renewed one."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks which key types and CA files work with gRPC, through real handshakes with a local server."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import ssl

@@ -1,7 +1,5 @@
 """Accepted connections are upgraded to TLS, on each event loop that nodes use."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """`tls.node_names` on every port, and intermediate CAs as trust anchors."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

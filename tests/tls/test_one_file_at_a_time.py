@@ -1,7 +1,5 @@
 """The certificate, key and CA files are replaced one at a time, and each change applies after the next reload."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import ssl

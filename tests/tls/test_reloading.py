@@ -1,7 +1,5 @@
 """After its start, a node touches its TLS files and its admin token only in the threads that reload them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import ssl

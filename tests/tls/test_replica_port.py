@@ -1,7 +1,5 @@
 """Detects the configurations in which a peer that is not a node could use the replica port."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

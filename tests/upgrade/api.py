@@ -1,7 +1,5 @@
 """Calls the gRPC API of one node directly, as a program without the SDK would."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import TracebackType
 from typing import Self

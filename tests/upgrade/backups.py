@@ -3,8 +3,6 @@
 `python -m tests.upgrade.backups` stores a backup in today's format. It never replaces one that is already stored.
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 import time

@@ -4,8 +4,6 @@
 data that every later release must find again on every node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from hashlib import sha256

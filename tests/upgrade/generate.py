@@ -5,8 +5,6 @@ them, the results of replaying generated logs, and the commit's examples to the 
 which must not exist yet.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

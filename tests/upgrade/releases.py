@@ -1,7 +1,5 @@
 """The stored releases. `level-N` holds the data that the release of feature level N wrote."""
 
-from __future__ import annotations
-
 import io
 import json
 import lzma

@@ -3,8 +3,6 @@
 They cover every kind of response that a session can store, and the rejection of writes that it has forgotten.
 """
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import (
     CompactRequest,

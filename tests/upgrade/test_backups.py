@@ -1,7 +1,5 @@
 """Today's code verifies, reads, extends and restores a stored backup of every format."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Caches of the SDK against a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

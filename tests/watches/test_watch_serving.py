@@ -1,7 +1,5 @@
 """How the nodes of a simulated cluster serve `changes` requests and the Watch RPC."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Watches of the SDK against a simulated cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A stream of the `Watch` RPC on a simulated node."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

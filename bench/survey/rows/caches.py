@@ -1,7 +1,5 @@
 """Loading, reading and updating caches."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

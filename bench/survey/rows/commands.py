@@ -1,7 +1,5 @@
 """The command line, next to etcdctl. The times include the start of each process."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable

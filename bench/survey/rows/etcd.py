@@ -1,7 +1,5 @@
 """etcd's API and its JSON gateway. Both systems run the same code."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Many or large keys, through the blocking SDK. `bench.unary` and `bench.python_clients` time the lone put and get."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

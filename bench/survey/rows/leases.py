@@ -1,7 +1,5 @@
 """Leases, keys with a TTL, and registrations."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Locks, elections, the recipes with a line, fenced writes and rate limits."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The HTTP port: metrics, probes, and the documents that the status page and the data browser request."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

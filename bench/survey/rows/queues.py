@@ -1,7 +1,5 @@
 """Work queues. etcd has none, so the baselines are plain operations on as many keys."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

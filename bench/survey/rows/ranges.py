@@ -1,7 +1,5 @@
 """Ranges, folders and history."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

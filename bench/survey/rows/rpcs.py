@@ -1,7 +1,5 @@
 """Ostraka's own API through the stubs that gRPC generates, as programs in other languages use it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

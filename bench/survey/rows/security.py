@@ -1,7 +1,5 @@
 """TLS and access control, each next to a cluster without it. The user has a token, and grants on 101 prefixes."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from bench.survey.catalog import LINEAR, Setting, row

@@ -1,7 +1,5 @@
 """The same calls in a cluster with 4 shards and with 40."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Starts of nodes and of the test kit. The wall time of a restart includes the delay of the nodes' supervisor."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

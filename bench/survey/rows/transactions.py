@@ -1,7 +1,5 @@
 """Transaction functions, in one shard and in four."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

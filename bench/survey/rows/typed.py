@@ -1,7 +1,5 @@
 """Typed clients, next to the code that an application would write without them."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 

@@ -1,7 +1,5 @@
 """Watches of the SDK. `bench.watches` measures their latency and their highest rate."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager

@@ -5,8 +5,6 @@ await client.access.add_user("checkout", roles="shop")
 created = await client.access.create_token("checkout", ttl=timedelta(days=90))
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field

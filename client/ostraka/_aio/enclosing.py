@@ -1,7 +1,5 @@
 """Tracks the transactions whose function or `with` block the current thread or task is running."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

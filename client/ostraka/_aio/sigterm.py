@@ -4,8 +4,6 @@ They all share one signal handler, because they can end in any order. Ctrl-C nee
 `Queue.run` like any other call, which releases the running jobs.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

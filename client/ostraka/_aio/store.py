@@ -1,7 +1,5 @@
 """The methods of the client on which the recipes are built."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Literal, Protocol
 

@@ -1,7 +1,5 @@
 """Manages users, roles and tokens from threads. `client.access` returns the object that has these methods."""
 
-from __future__ import annotations
-
 from ostraka._blocking.generated.access import AccessMethods
 from ostraka._util.public import public
 

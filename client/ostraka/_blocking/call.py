@@ -1,7 +1,5 @@
 """One blocking call, which a thread submits to the background event loop and then waits for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

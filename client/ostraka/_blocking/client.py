@@ -8,8 +8,6 @@
 types and documentation, and block the calling thread.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Decodes the values of a blocking typed cache away from the loop thread, which must not run the user's validators."""
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ A child gets only the forking thread. A lock that a loop thread holds at that mo
 handshake or one in an application's validator, stays locked in the child, whose own loop would wait for it forever.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 from collections.abc import Iterable

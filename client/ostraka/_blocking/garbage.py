@@ -4,8 +4,6 @@ Python runs one collection at a time, and silently skips the others, including t
 finalizers, and the calls in them, would otherwise not run until the program allocates again.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 from typing import Final

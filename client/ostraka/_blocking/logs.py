@@ -8,8 +8,6 @@ The `logging` module also has one global lock, which the interrupted code may ho
 are looked up in advance, and their levels are checked without the cache that this lock protects.
 """
 
-from __future__ import annotations
-
 import _queue
 import _thread
 import contextvars

@@ -27,8 +27,6 @@ unclosed client would otherwise keep the program from exiting. A later exit hand
 opens it again. Once no other thread can run, the exiting thread runs the event loop itself during each call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

@@ -1,7 +1,5 @@
 """The part of the blocking client on which its generated methods for changes of nodes depend."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from ostraka._aio.methods.admin import Progress

@@ -1,7 +1,5 @@
 """Semaphores, read-write locks, barriers and registrations for threads. They wrap the asyncio classes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType

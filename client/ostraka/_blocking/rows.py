@@ -1,7 +1,5 @@
 """The blocking iterator over a range of keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NoReturn
 

@@ -1,7 +1,5 @@
 """Transactions for the synchronous client. `ostraka._aio.transactions.transaction` explains how they work."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable
 from types import TracebackType

@@ -7,8 +7,6 @@
 3. gevent can be activated at any time, so nothing here is decided at import.
 """
 
-from __future__ import annotations
-
 import _thread
 import sys
 import threading

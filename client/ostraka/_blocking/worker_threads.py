@@ -5,8 +5,6 @@ one reaches the application. All state changes happen on the loop thread. The th
 that never returns cannot keep the process from exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -1,7 +1,5 @@
 """The base class of the blocking classes, each of which wraps its asyncio counterpart."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Coroutine
 from typing import Any, Self, cast

@@ -1,7 +1,5 @@
 """The `ostraka` command. It requires the `cli` extra; `serve`, `dev` and `certs` also require the `server` extra."""
 
-from __future__ import annotations
-
 import gc
 import io
 import os

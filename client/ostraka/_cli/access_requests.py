@@ -4,8 +4,6 @@ Each `request` uses a new client, which sends it to a configured endpoint. The c
 token in `access.admin_token_file`, which only one node may accept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, TypedDict
 

@@ -1,7 +1,5 @@
 """The top-level `ostraka` command, which loads its subcommands lazily and turns errors into exit codes."""
 
-from __future__ import annotations
-
 import errno
 import functools
 import importlib

@@ -1,7 +1,5 @@
 """The argument and options with which a command opens a backup file and selects one of its cuts."""
 
-from __future__ import annotations
-
 import sys
 from datetime import datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads a cut of a backup as the input of `load`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

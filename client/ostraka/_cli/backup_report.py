@@ -1,7 +1,5 @@
 """Prints the summary and the warnings of a completed cut, for the `backup` commands."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

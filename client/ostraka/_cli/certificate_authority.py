@@ -1,7 +1,5 @@
 """A minimal certificate authority (CA) for clusters that have no CA of their own."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

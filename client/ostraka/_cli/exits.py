@@ -1,7 +1,5 @@
 """The exit codes of `ostraka`. They are stable, so scripts can rely on them."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 SIGNAL_BASE = 128

@@ -4,8 +4,6 @@
 NAME:TOKEN, whose names are percent-encoded.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

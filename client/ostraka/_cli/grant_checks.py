@@ -1,7 +1,5 @@
 """Compares the arguments of `role grant` and `role revoke` with a role's grants, to catch mistakes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from ostraka._cli.access_requests import Keys

@@ -1,7 +1,5 @@
 """Formats the verdict on a cluster's health for `ostraka health` and `ostraka status`."""
 
-from __future__ import annotations
-
 from ostraka._cli.output.console import printable
 from ostraka._protocol.health.verdict import Verdict
 

@@ -4,8 +4,6 @@ The `timeout` program sends its signal twice, and so do impatient users. A secon
 anywhere. Inside a gRPC callback it is lost and the process hangs; during interpreter shutdown it prints a traceback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

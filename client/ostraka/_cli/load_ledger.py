@@ -1,7 +1,5 @@
 """Remembers what a load has stored and left out, in a temporary file, so that its memory does not grow."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
 from enum import IntEnum

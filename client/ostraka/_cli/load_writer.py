@@ -7,8 +7,6 @@
    conditional put for each. If that has no effect, its records are stored one by one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence

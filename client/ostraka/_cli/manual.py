@@ -6,8 +6,6 @@ repository. An editable installation reads the repository's files instead, so it
 The name of a page is that of its file without the folder. Names must therefore be unique, and a page can move.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

@@ -10,8 +10,6 @@ itself, the sentence that summarizes a command or a method, and the first cell o
 competes as if it were a section, because the rows around it are about other tasks.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence

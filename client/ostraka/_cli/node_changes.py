@@ -4,8 +4,6 @@ A request only *records* a change, and the cluster then carries it out, even if 
 *plan*, which lists the moves of replicas. Repeating the command resumes the display of the same change.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

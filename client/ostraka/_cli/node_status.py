@@ -1,7 +1,5 @@
 """Requests the status of each node of a cluster, for the commands that inspect it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The parameter types and groups of options that several commands share."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

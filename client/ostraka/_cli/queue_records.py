@@ -5,8 +5,6 @@
 3. Jobs are written last. A worker takes a job immediately, and the load must not overwrite the handler's changes.
 """
 
-from __future__ import annotations
-
 import marshal
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Code shared by all commands: the global options, the client, and the mapping from errors to exit codes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Collects the responses from which `_protocol/health/verdict.py` judges a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ Fencing tokens therefore keep increasing when data moves to a new cluster.
 The floor is kept in a file next to the dump, because the records of a dump must stay readable by every release.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ A command with a timeout prints a hint if no node accepts connections, and other
 A command that outlasts outages reports the cause once for each outage, and reports its end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence

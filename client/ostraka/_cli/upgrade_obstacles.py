@@ -3,8 +3,6 @@
 It sees only the running processes, so it cannot know whether their configuration files have been changed since.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from ipaddress import ip_address

@@ -3,8 +3,6 @@
 There is no dictionary, so some of the forms are not words. They are harmless, because no text contains them.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

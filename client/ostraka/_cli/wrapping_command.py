@@ -1,7 +1,5 @@
 """Parses the arguments of a command that runs another command, such as `ostraka lock`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

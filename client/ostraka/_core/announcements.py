@@ -4,8 +4,6 @@ An object says what has changed and how that can be undone. An observer decides 
 Without an observer, an announcement has no effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 

@@ -9,8 +9,6 @@ In multiprocess mode, this module writes its own files with that library's `Mmap
 `process_identifier`. Neither has a documented interface, so the tests read the files with the library's collector.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import logging

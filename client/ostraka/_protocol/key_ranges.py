@@ -4,8 +4,6 @@ A range is `key` and an exclusive `range_end`. An empty end means a single key, 
 `key` on. The empty key does not exist, so one zero byte is also the smallest key.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 SMALLEST_KEY: Final = b"\0"

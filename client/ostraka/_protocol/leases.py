@@ -34,8 +34,6 @@ Rules:
 10. A lease is not reported as renewed if access control has denied that in any shard. It has not ended, though.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections import defaultdict

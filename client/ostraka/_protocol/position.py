@@ -1,7 +1,5 @@
 """Positions, which identify a snapshot of keys in several shards by one revision per shard."""
 
-from __future__ import annotations
-
 import base64
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A priority only selects another limit. It never removes one. The server's `flow/DESIGN.md` lists the limiters.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from enum import Flag

@@ -1,7 +1,5 @@
 """Chooses the keys of a recipe."""
 
-from __future__ import annotations
-
 from ostraka._protocol.codec import Bytes, as_bytes
 from ostraka._protocol.recipe_keys import ROOT, escaped
 

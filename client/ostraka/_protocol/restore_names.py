@@ -1,7 +1,5 @@
 """The name under which the shards record a restore. It identifies the origin of the data."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -8,8 +8,6 @@ A *hash by checksums* is the row hash of the same rows with each value replaced 
 from its key index, without one random read for each value. It is never stored.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from hashlib import blake2b

@@ -11,8 +11,6 @@ Rows that differ by accident have the same sum with a probability of about 2^-30
 and the server's `disk/store/sums.py` repeats it in SQL.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from typing import Final

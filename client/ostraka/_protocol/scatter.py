@@ -4,8 +4,6 @@ The nodes combine reads and transactions across shards. This module serves the f
 compactions, token floors, and the calls for a lease that has copies on several shards.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Converts the arguments that select the keys of a delete, or of one page of a range, to a range in wire format."""
 
-from __future__ import annotations
-
 from ostraka._protocol.codec import Bytes, SortBy, as_bytes, key_or_range, key_range
 from ostraka._protocol.key_ranges import END_OF_KEYS, SMALLEST_KEY, next_key
 

@@ -1,7 +1,5 @@
 """Asks a node for the position of a snapshot, which the client then reads with several requests."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 
 from ostraka.errors import InvalidRequest, NotUpgraded

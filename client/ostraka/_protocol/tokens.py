@@ -1,7 +1,5 @@
 """The format of access tokens, which the SDK and the server share."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The JSON form of `ostraka top`, which the command line and the status page share."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from ostraka.v1.top_pb2 import TopRates, TopResponse, TopRow

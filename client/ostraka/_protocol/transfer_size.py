@@ -5,8 +5,6 @@ until that duration meets a target, which depends only on the round trip. A slow
 longer than the target, so neither makes the size grow. A batch's own duration could not distinguish them from distance.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 NEARBY_S: Final = 0.01

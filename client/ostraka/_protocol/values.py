@@ -1,7 +1,5 @@
 """The result types of client calls. Their keys and values are always bytes, even if they were written as str."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, Protocol, cast

@@ -1,7 +1,5 @@
 """Judges times that a wrong clock may have recorded, for the revisions of a shard and the cuts of a backup."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

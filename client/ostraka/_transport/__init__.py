@@ -17,8 +17,6 @@ Addresses have the form `host:port`, and are resolved again for each connection.
 Applications use `ostraka.Client`. This package is internal, and may change in any release.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Protocol, runtime_checkable
 

@@ -6,8 +6,6 @@
 3. Tokens are kept as `Secret`, so that a debugger or an error report that prints local variables does not show them.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

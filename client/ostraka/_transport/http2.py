@@ -18,8 +18,6 @@ Flow control has a window for the connection and one for each call, in both dire
 A call whose messages are not taken therefore stops only its own stream.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import os

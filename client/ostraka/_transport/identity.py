@@ -14,8 +14,6 @@ The check costs each new stream a round trip. A request carries no id, and the i
 would come too late.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from google.protobuf.message import DecodeError

@@ -6,8 +6,6 @@ call times out and when the connection is lent, so a dead connection is dropped 
 timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

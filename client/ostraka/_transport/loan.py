@@ -8,8 +8,6 @@
    `RECALL_S`. The loop then drops the connection, like any other that has broken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

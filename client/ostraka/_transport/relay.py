@@ -4,8 +4,6 @@ The child therefore needs no credentials and no route to the other nodes. Each m
 The name of a request is the path of an RPC, or `EXCHANGE` for one command. A response has the id of its request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing, suppress

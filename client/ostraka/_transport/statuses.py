@@ -6,8 +6,6 @@ address may serve it, and the node may have applied it. It therefore becomes UNA
 The detail keeps what the proxy sent, so no decision depends on the wording of this module's messages.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

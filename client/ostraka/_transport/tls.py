@@ -5,8 +5,6 @@
    certificate and its key are two files, which cannot be replaced atomically.
 """
 
-from __future__ import annotations
-
 import codecs
 import logging
 import os

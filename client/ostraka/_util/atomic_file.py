@@ -1,7 +1,5 @@
 """Replaces a file atomically, so that a failed or interrupted write leaves the previous contents."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

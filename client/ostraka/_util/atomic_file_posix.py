@@ -6,8 +6,6 @@
 3. Only writing, syncing and renaming the file must succeed. A share may lack locks, modes, owners or directory syncs.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Divides items into batches of a bounded size."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 

@@ -1,7 +1,5 @@
 """Converts the keys and values that a program passes to bytes."""
 
-from __future__ import annotations
-
 Bytes = bytes | str | bytearray | memoryview
 """The type of a key or value argument. A str is encoded as UTF-8, and a buffer is copied."""
 

@@ -3,8 +3,6 @@
 A signature cannot do that: Python's own error names no remedy, and a parameter does not know how it was passed.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Mapping

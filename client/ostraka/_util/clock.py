@@ -8,8 +8,6 @@ An application's tests may replace `time.monotonic`, as freezegun does, which st
 keep running in real time, so `BootClock` and its timers do too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import selectors

@@ -1,7 +1,5 @@
 """Exclusive use of an object by one thread or event loop at a time, without a lock for which a thread could wait."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _HOLDER: Final = "holder"

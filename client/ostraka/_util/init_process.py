@@ -4,8 +4,6 @@ The kernel discards a signal for PID 1 unless the process handles it. A containe
 importing modules would therefore keep running until it is killed. This module must stay quick to import.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Parses stored values as JSON."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -7,8 +7,6 @@ A permanent watcher would keep the hub busy and prevent `LoopExit`, but `gevent.
 avoids patched locks instead: the metrics take no lock, and the lock of a cache is not patched.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

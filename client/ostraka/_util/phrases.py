@@ -1,7 +1,5 @@
 """Formats counts, durations and lists of numbers for the messages of the command line and the server."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -7,8 +7,6 @@ of Celery's pool then exits just after it has taken the lock that all other proc
 A subprocess inherits the mask of its thread, so the application's own functions run with the application's mask.
 """
 
-from __future__ import annotations
-
 import _signal  # type: ignore[import-not-found]
 import _thread
 import os

@@ -1,7 +1,5 @@
 """Converts between Unix milliseconds, which messages and files contain, and `datetime` and text."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Final
 

@@ -3,8 +3,6 @@
 If another thread holds the GIL at that moment, the worker inherits a lock that nothing releases, and hangs.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

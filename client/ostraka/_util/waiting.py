@@ -7,8 +7,6 @@
 Deadlines are times of the given clock. Jitter comes only from the given random source, so simulations are repeatable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple

@@ -5,8 +5,6 @@ cut's revision. The hashes on which the voters agree must add up to the hash of 
 earlier cuts have read. Leases and settings are not compared.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A *cut* is a position, one revision for each shard, whose state a backup records
 position on from being compacted (`hold.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack

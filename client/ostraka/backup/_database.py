@@ -1,7 +1,5 @@
 """Opens a backup as a SQLite database, recognizes files that are not backups, and explains SQLite's errors."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import stat

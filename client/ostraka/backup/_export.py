@@ -18,8 +18,6 @@ The node keeps no state for an export, which therefore survives its restart. It 
 would stop the truncation of the replica's log, and let its write-ahead file grow.
 """
 
-from __future__ import annotations
-
 import logging
 from array import array
 from collections import defaultdict

@@ -7,8 +7,6 @@
 4. A failed renewal is repeated and never raised. If the hold is lost, the reads at the cut raise `Compacted`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

@@ -4,8 +4,6 @@ The remaining time of every lease differs from cut to cut. A row therefore store
 lease counts down to a deadline, or it is being kept alive and has its full TTL. The row stays while its rule holds.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 from typing import Final

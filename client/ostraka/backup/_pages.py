@@ -4,8 +4,6 @@ Every request names its own revision and key, so it can be repeated at any node 
 watches do not fit: a scan omits the leases of its keys, and a watch keeps a whole revision of every shard in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

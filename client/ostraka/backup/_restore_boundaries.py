@@ -1,7 +1,5 @@
 """Chooses the keys at which the shards of a restored cluster start. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

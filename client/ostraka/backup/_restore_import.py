@@ -3,8 +3,6 @@
 A *closed* shard accepts only the requests of one restore, which is identified by the number `run`.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ The source may have continued after the backup. Both numbers are therefore upper
 now, and both grow with the clock faster than a cluster uses them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The tables, views and checksums of a backup file. `docs/reference/backup-format.md` specifies them."""
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 from collections.abc import Iterable, Mapping

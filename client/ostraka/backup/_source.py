@@ -15,8 +15,6 @@ Example:
 to each request. Shards are visited concurrently. Each response names the end of its shard, so a split cannot hide one.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

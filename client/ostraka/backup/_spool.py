@@ -1,7 +1,5 @@
 """Sorts rows by key on disk, given key ranges each of which fits in memory."""
 
-from __future__ import annotations
-
 import marshal
 import os
 from bisect import bisect_right

@@ -9,8 +9,6 @@ deletes no key earlier than the cluster would. A second listing would miss a bus
 read instead, which works with every release that has backups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -9,8 +9,6 @@ passed to `add_leases`.
 A writer that may have lost input cannot commit. BackupBusy is the only error after which a commit can be repeated.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

@@ -6,8 +6,6 @@ Example:
         print(result.cut.keys, "keys")
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The errors of reading and writing a backup file."""
 
-from __future__ import annotations
-
 __all__ = ["BackupBusy", "BackupChanged", "BackupDamaged", "BackupFileError", "NewerFormat", "NoSuchCut", "NotABackup"]
 
 

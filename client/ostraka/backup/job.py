@@ -1,7 +1,5 @@
 """The parts that creating and updating a backup share: retries, file operations, progress reports and the result."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The records of a backup: cuts, and the shards and leases of a cut."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Runs a user's SQL statement on a backup, without letting it write to that file or to any other."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import closing, contextmanager

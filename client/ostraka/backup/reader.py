@@ -1,7 +1,5 @@
 """Reads the cuts of a backup file, in short transactions that let another process extend the file meanwhile."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -5,8 +5,6 @@ Example:
         await follow_backup(client, "shop.db", lambda result: print("cut", result.cut.number))
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import ExitStack

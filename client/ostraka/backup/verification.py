@@ -4,8 +4,6 @@ A stored row belongs to a run of consecutive cuts. Its hash is added where the r
 so the running sum over the cuts gives the hash of each cut. Only a few numbers for each cut are kept in memory.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import defaultdict
 from collections.abc import Callable, Iterator

@@ -15,8 +15,6 @@ Record each operation with its result, and then check whether the history is lin
 The package shares no logic with the SDK or the server. DESIGN.md describes the algorithms.
 """
 
-from __future__ import annotations
-
 from ostraka.checking._acknowledged import Gap, LostWrite, longest_gap, lost_writes
 from ostraka.checking._calls import Outcome
 from ostraka.checking._explain import Violation

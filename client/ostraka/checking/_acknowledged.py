@@ -4,8 +4,6 @@ These checks are weaker than linearizability. They need no search, so they alway
 lost write as such instead of as a general ordering violation.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise

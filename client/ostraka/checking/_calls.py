@@ -4,8 +4,6 @@ The checkers assume that a call that takes effect does so between its invocation
 unambiguous, one `Stamps` object never gives two events the same time.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

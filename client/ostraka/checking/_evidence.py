@@ -5,8 +5,6 @@ that hold in every valid order, so it never changes a verdict. `settle` handles 
 `narrow` handles changes with a known revision.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ The history is not shrunk to a minimal failing set. Removing a put creates a vio
 unsound unless the earlier state were guessed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Operations on single keys, and the recorder that collects them into a history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from enum import Enum

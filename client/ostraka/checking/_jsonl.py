@@ -4,8 +4,6 @@ JSON has no bytes type, so keys and values are decoded as Latin-1, which preserv
 Times keep their full precision. Fields that are None are omitted.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict

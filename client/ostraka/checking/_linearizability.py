@@ -3,8 +3,6 @@
 Linearizability is a local property, so each key is checked separately.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Draws recorded calls as text bars on a timeline, for the reports of consistency violations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ostraka.checking._calls import Recorded

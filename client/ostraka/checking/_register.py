@@ -5,8 +5,6 @@ changes, and a get must report exactly the revision of the change that it reads.
 revision of the last change, the model tracks only a lower bound until a get reports the exact value.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Literal, NamedTuple
 

@@ -8,8 +8,6 @@ record, because the versions of later calls show it.
     assert problem is None, str(problem)
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Converts text to the bytes that the SDK stores for it. The checkers do not import the SDK's own conversion."""
 
-from __future__ import annotations
-
 
 def encoded(data: bytes | str) -> bytes:
     """Return a key or value as bytes, encoding text as UTF-8."""

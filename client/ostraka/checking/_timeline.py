@@ -3,8 +3,6 @@
 Removing and restoring an operation take constant time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

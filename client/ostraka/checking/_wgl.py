@@ -5,8 +5,6 @@ Any operation that was called before the earliest remaining return may be placed
 return until its operation is placed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ That process is *active*, and the others are *standbys*. They share these names 
                    schedule  The result of `_described`, which reveals a changed schedule, or `_ABSENT`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

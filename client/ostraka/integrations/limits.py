@@ -9,8 +9,6 @@ Importing this module registers the schemes `ostraka` and `ostrakas`, and both w
 Windows are measured by the TTLs of keys, so no decision depends on a caller's clock. DESIGN.md explains the keys.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import uuid

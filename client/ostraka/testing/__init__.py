@@ -13,8 +13,6 @@ pytest finds the fixtures `ostraka_cluster`, `ostraka_client` and `ostraka_aio_c
 Exported names are imported on first use, because pytest imports this package in every run.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING
 

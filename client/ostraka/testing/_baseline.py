@@ -1,7 +1,5 @@
 """The data that outlasts a test, because a fixture with a wider scope has written it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Removes the keys, leases, locks, quotas, users and roles that a test has left in a cluster."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import groupby
 

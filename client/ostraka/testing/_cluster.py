@@ -1,7 +1,5 @@
 """A throwaway cluster of real node processes. The rules are in DESIGN.md."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

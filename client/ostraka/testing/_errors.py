@@ -1,7 +1,5 @@
 """The exception of the test kit."""
 
-from __future__ import annotations
-
 from ostraka._util.public import public
 
 __all__ = ["ClusterError"]

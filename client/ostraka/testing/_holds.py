@@ -1,7 +1,5 @@
 """Finds the cluster's locks and leases that belong to a held object, such as a semaphore, an election or a job."""
 
-from __future__ import annotations
-
 from ostraka import aio
 from ostraka._aio.locks.election import Election
 from ostraka._aio.locks.lock import BaseLock, fences_behind

@@ -1,7 +1,5 @@
 """The pytest hooks of a run that uses the kit's fixtures. Other runs never import this module."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from functools import partial
 from typing import Any, Final

@@ -4,8 +4,6 @@ This is a loop over `take`, and not a mode of the worker, whose purpose is to co
 No job runs twice in one call, so the result depends neither on the backoff nor on the speed of the machine.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack

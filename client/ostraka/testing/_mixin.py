@@ -1,7 +1,5 @@
 """The test kit for `unittest` and Django's test runner."""
 
-from __future__ import annotations
-
 import functools
 import sys
 import unittest

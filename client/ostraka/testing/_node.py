@@ -1,7 +1,5 @@
 """The process of one node of a test cluster, and the faults that a test can inject into it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

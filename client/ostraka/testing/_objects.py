@@ -4,8 +4,6 @@ Copying the objects' attributes before each test would need no announcements, bu
 fixture's threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import traceback

@@ -1,7 +1,5 @@
 """Shares clusters between the tests of one process, and keeps the whole run away from other clusters."""
 
-from __future__ import annotations
-
 import atexit
 import os
 from collections.abc import Iterator, Mapping

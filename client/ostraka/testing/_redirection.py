@@ -10,8 +10,6 @@ Redirections nest, and each restores the previous core when it ends:
 3. If the application closes a client that has a session core, `Reopen` gives the client another one.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator

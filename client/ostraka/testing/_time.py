@@ -1,7 +1,5 @@
 """Advances a cluster's time by moving its deadlines closer. DESIGN.md explains why no clock is changed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The pytest fixtures. pytest loads this module in every run, so it has no hooks and imports the SDK only on use."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """A minimal client of the Kubernetes API, for programs that run in a pod."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

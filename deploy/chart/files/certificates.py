@@ -3,8 +3,6 @@
 The Secrets have the same names and keys as those of cert-manager. A CA is never replaced.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Every step is idempotent, so the Job can be interrupted and repeated.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Makes the users, roles and access mode of a cluster match the chart's values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ostraka import Client

@@ -1,7 +1,5 @@
 """The steps of the setup Job that precede every change: it removes earlier Jobs, and validates the nodes' settings."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

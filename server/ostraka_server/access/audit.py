@@ -8,8 +8,6 @@ No record contains a value or a token, and all text is shortened. The metrics co
 because `/metrics` needs no credentials.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Finds the user that a client's credentials prove. `guard.py` decides what that user may do."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

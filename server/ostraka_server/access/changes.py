@@ -1,7 +1,5 @@
 """Applies an operator's changes to a policy, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final

@@ -1,7 +1,5 @@
 """Parses the credentials of a client, and reads the node's own admin token."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from hmac import compare_digest

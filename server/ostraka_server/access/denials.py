@@ -1,7 +1,5 @@
 """Builds the errors that deny a request. Each names the user, the permission and the key range."""
 
-from __future__ import annotations
-
 from ostraka.v1.access_pb2 import PRODUCE
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.rights import Need, recipe_of

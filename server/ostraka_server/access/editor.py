@@ -1,7 +1,5 @@
 """Changes the stored policy at the leader of the system group: for an operator, for a restore, and after a recovery."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence

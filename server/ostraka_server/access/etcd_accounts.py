@@ -1,7 +1,5 @@
 """Applies the requests of etcd's Auth service to a policy, without I/O. See "etcd's users and roles" in DESIGN.md."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Explains whether a user may make a request, with the same permission table that the guard uses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from ostraka.v1.access_pb2 import ExplainRequest, ExplainResponse, User

@@ -4,8 +4,6 @@ Nodes send each other the newest version that they know of, in every Hello and e
 version in `access.json`, so it knows that access control is on even before it has read its store, or without one.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from math import inf

@@ -29,8 +29,6 @@ exceptions, so that a cluster can be formed and recovered.
 A need of None among a request's needs is one that no user can satisfy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -3,8 +3,6 @@
 A lease whose keys are in several shards has a *copy* in each of them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -14,8 +14,6 @@ makes its user the owner. The check depends on who owns the lease:
     another user   The use is logged here, and left to the state machine. Only a new copy is rejected here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ That happens if the clock was ahead when a token was created. The monotonic cloc
 age, so the result is right whichever wall clock is wrong.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from ostraka_server.access.policy import Policy

@@ -1,7 +1,5 @@
 """Finds the admins of a policy, so that no change locks the operators out of their cluster."""
 
-from __future__ import annotations
-
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, User
 from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka_server.access.changes import has_expired, rejected

@@ -7,8 +7,6 @@ One row for the whole policy would make many small changes quadratic, and one ro
 long transaction.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Hashes the passwords of etcd's users, and exchanges them for login tokens. See "Passwords" in DESIGN.md."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from base64 import urlsafe_b64encode

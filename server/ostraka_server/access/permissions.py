@@ -3,8 +3,6 @@
 The administrative RPCs have their audiences in their rows of `admin/methods.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum, auto
 from typing import Any

@@ -1,7 +1,5 @@
 """One version of the users, the roles and the mode, indexed for authentication."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

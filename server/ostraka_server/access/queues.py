@@ -1,7 +1,5 @@
 """The permissions that the calls of `ostraka.v1.Queue` need. The node executes their commands on the user's behalf."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tracks how much of its limits a user has used on this node."""
 
-from __future__ import annotations
-
 from math import ceil
 from typing import Any
 

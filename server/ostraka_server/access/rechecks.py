@@ -1,7 +1,5 @@
 """Checks the waiting requests again whenever their callers may have lost a permission."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from math import inf

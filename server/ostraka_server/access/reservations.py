@@ -1,7 +1,5 @@
 """Keeps a user from reserving a key that it may only read, because a reservation delays the key's writers."""
 
-from __future__ import annotations
-
 from ostraka.v1.access_pb2 import WRITE
 from ostraka.v1.reservation_pb2 import ReservedKey
 from ostraka_server.access.rights import Need, Rights

@@ -1,7 +1,5 @@
 """Permissions on key ranges: what a request needs, and what a user has."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Describes changes of the access policy in sentences, for the audit log and the event log. They contain no secrets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Allows the most frequent requests without deriving their needs. Only the permission table denies."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from typing import Any

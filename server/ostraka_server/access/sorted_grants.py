@@ -1,7 +1,5 @@
 """Searches, merges and cuts the sorted grants of a role. An empty end means that a range is unbounded."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 

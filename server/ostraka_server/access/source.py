@@ -1,7 +1,5 @@
 """The policy that this node enforces: it follows the node's replica of the system group, and confirms each version."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Says whom a node serves while access control is not on. A caller whom it does not serve is a *stranger*."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

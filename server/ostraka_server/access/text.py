@@ -1,7 +1,5 @@
 """Renders names, keys and permissions for messages and logs, as one line of printable text of a bounded length."""
 
-from __future__ import annotations
-
 import codecs
 
 from ostraka.v1.access_pb2 import ADMIN, BACKUP, LOCK, MONITOR, PRODUCE, Permission

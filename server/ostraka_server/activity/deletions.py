@@ -1,7 +1,5 @@
 """Adds up the deletes of each client, so that a mass deletion is reported however it is divided into requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final

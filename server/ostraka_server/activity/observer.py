@@ -1,7 +1,5 @@
 """Receives every finished or rejected command of a node, and passes its records to the views that want them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any, Final, Protocol

@@ -1,7 +1,5 @@
 """Builds the tables of `ostraka top` from a node's samples, and adds up the tables of several nodes."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

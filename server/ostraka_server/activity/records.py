@@ -1,7 +1,5 @@
 """The record of one operation of a client, from which all views are built."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from enum import StrEnum, auto

@@ -8,8 +8,6 @@ other keys there are.
 A *gap* is the total cost of the calls between two samples. It is an amount of load, and not a time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from math import ceil, expm1, inf

@@ -1,7 +1,5 @@
 """Logs slow requests, at a limited rate, with the time that they have spent in each phase."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

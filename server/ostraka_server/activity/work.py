@@ -5,8 +5,6 @@ A small request with a small response can scan millions of keys, so a replica ad
 A request's duration would be the wrong measure, because the victims of an overload wait as long as its cause.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ostraka.v1.exchange_pb2 import Reply

@@ -3,8 +3,6 @@
 `access/editor.py` changes the policy and restores a backup's settings. The other RPCs read this node's copy.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Executes the rows of `methods.py` for clients, for other nodes and for the node's own components."""
 
-from __future__ import annotations
-
 import asyncio
 from inspect import isawaitable
 from typing import Any

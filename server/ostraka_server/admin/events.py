@@ -1,7 +1,5 @@
 """The handler that lists the event log, and the events that describe operators' requests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The table of administrative RPCs. DESIGN.md explains how to add one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The argument of an administrative handler, with the request, its timeout and the parts of the node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Only Status and Members work before the cluster is formed. A removed node serves
 itself, and Members and Shards, which SDKs need to find the other nodes.
 """
 
-from __future__ import annotations
-
 from ostraka._protocol import restore_names
 from ostraka._protocol.key_ranges import SMALLEST_KEY
 from ostraka.v1 import cluster_pb2 as pb

@@ -1,7 +1,5 @@
 """Counts the connections and the long RPCs of clients against their limits. DESIGN.md describes the rules."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Builds the API responses that describe one shard for a backup."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from ostraka.v1.backup_pb2 import ExportLeasesResponse, ShardDescription

@@ -5,8 +5,6 @@ only place that maps one to the other. A reply may come from another node, possi
 predicates depend only on wire values. Conditions with equal wire values must therefore call for the same action.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Any
 

@@ -6,8 +6,6 @@ Rule 2. A call leaves its queue as soon as it has a reply from any source. A que
 Rule 3. A call never times out early, and at most `RESOLUTION_S` late, or more in a queue with thousands of calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from math import inf
 from operator import itemgetter

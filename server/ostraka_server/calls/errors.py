@@ -4,8 +4,6 @@ An error says that the request was definitely not applied, unless its function s
 `conditions.py` has the status codes and reasons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from ostraka._protocol.releases import RELEASES, release_of_level

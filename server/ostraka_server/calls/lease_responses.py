@@ -1,7 +1,5 @@
 """Builds the API responses for leases and locks."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate, islice

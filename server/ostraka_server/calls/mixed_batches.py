@@ -4,8 +4,6 @@ A batch has only the priority that all its members have. A limiter that would de
 with `division` instead, after which every SDK sends the members separately.
 """
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import BatchRequest, Reply
 from ostraka_server.calls.conditions import Condition
 

@@ -1,7 +1,5 @@
 """Stamps a client's command with its user, so that the state machine can check and record the owners of leases."""
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Actor, Command
 from ostraka_server.calls.call import Call
 

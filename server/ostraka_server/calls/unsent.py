@@ -7,8 +7,6 @@ Each stream has a `ResponseBacklog`, in which its transport and its service coun
 `UnsentResponses` watches all backlogs of a node with one timer, which runs only while data waits for a client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -4,8 +4,6 @@ Each `group_to_` method validates a request, and returns the group whose leader 
 the request is already fulfilled. `admin/dispatcher.py` calls it first, and forwards the request if necessary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ostraka._util.clock import Clock

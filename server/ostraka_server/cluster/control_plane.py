@@ -1,7 +1,5 @@
 """Constructs a node's part of the control plane, and lists its background tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Reads and writes the node directory in the system group, and passes every stored version to the roster."""
 
-from __future__ import annotations
-
 from ostraka._util.clock import Clock
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed

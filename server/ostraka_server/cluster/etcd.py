@@ -4,8 +4,6 @@
 it, so no request waits for the system group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """Stores the nodes' addresses of etcd's API in the system group, so that those of a stopped node stay known."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

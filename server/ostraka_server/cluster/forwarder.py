@@ -1,7 +1,5 @@
 """Forwards an administrative RPC to the leader of a group, once and as the same RPC (`peers/unary.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ Only a split depends on the system group, and only for that number. Because the 
 shard's leader finds it in its own replica of the system group.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from ostraka._util.clock import Clock

@@ -5,8 +5,6 @@ its rank that depends on the preferred zones and on the round trips (`membership
 A voter is *distant* if it is much farther from a quorum than the nearest voter that could lead.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Runs background tasks only while this node leads a group."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the key that halves a shard: from a sample of a large store, or else by counting the keys."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Generator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Records requests to change the nodes or the placement in the node directory. It runs on the system group's leader."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Executes the placement plan: requests the moves that are due, and keeps the node directory up to date."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Container, Mapping, Sequence

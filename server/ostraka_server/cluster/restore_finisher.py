@@ -4,8 +4,6 @@ Shards cannot be opened atomically, so opening the first one is the commit point
 closed shard looks for that decision, and applies it to its own shard.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Takes the leaderships off this node while its CPU or its disk is too slow, or while they wait for one long sync."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 from math import inf

@@ -21,8 +21,6 @@ The rules do not predict the load. Requests that stay spread over one prefix for
 splits, which only `pace` limits.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

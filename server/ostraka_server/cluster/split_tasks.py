@@ -6,8 +6,6 @@
 4. A completed preparation is only a hint. Its caller must check again that the split is possible.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

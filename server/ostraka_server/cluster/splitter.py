@@ -4,8 +4,6 @@
 `hosting/child_shards.py` creates the new shard's replica on each node once the split is applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ A node keeps no state between two steps. Each step adds to the response, and adv
 An ID can name any row that the store still has, including a compacted one that awaits the sweep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

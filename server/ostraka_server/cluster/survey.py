@@ -1,7 +1,5 @@
 """Builds this node's view of the cluster for `placement/`, and describes planned moves in the terms of the API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from math import inf

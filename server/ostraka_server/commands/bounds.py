@@ -1,7 +1,5 @@
 """Half-open key ranges. Keys compare as bytes."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

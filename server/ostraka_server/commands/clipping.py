@@ -1,7 +1,5 @@
 """Restricts a request to the key range of one shard."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ostraka.v1.kv_pb2 import Operation

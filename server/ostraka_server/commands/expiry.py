@@ -1,7 +1,5 @@
 """The valid times to live of leases and keys. They are part of the entry format."""
 
-from __future__ import annotations
-
 from ostraka.v1.kv_pb2 import UpdateRequest
 
 TTL_MS_MIN = 100

@@ -3,8 +3,6 @@
 The classification is not part of the entry format. Only a leader uses it, before it proposes a write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntEnum
 

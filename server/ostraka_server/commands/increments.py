@@ -1,7 +1,5 @@
 """The shape of an `IncrementRequest`, and the update that executes it."""
 
-from __future__ import annotations
-
 from ostraka.v1.kv_pb2 import IncrementRequest, UpdateRequest
 from ostraka_server.commands.expiry import has_valid_expiry
 

@@ -1,7 +1,5 @@
 """Validates a client's request, and allows larger values and transactions under the prefix of etcd's API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

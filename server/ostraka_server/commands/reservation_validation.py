@@ -1,7 +1,5 @@
 """Validates the requests that reserve keys, and that renew or release a reservation."""
 
-from __future__ import annotations
-
 from ostraka.v1.reservation_pb2 import ReservationRequest, ReservedKey, ReserveRequest
 from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.commands.results import Rejected

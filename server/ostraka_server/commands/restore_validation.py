@@ -1,7 +1,5 @@
 """The checks of the steps of a restore. `validation.py` explains the two kinds of check."""
 
-from __future__ import annotations
-
 from operator import le, lt
 from typing import Any, Protocol
 

@@ -8,8 +8,6 @@ Messages are filled in place. Assigning a finished message to a field copies it,
 building it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol, cast
 

@@ -4,8 +4,6 @@ These functions accept malformed requests, because the state machine checks key 
 before it validates a request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Any, NamedTuple

@@ -6,8 +6,6 @@ because `SPECS`, at the end, collects all of them.
 Repeated protobuf fields are often sliced (`[:]`), because that is faster than iterating over them directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any

@@ -10,8 +10,6 @@ decides the same.
 Repeated fields are sliced (`request.then[:]`), because that is faster than iterating over them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter, eq, gt, lt, ne

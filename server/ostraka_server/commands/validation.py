@@ -8,8 +8,6 @@ A *piece* of a transaction is one of its compares or operations, at any depth. `
 transactions are *simple*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import pairwise
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Derives the limits that a raised `etcd.request_bytes_max` depends on, so that this one setting is enough."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The sections of a node's configuration."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal

@@ -5,8 +5,6 @@ and a field whose type is a dataclass is a section. That one declaration yields 
 the variables (`OSTRAKA_PAXOS_HEARTBEAT_MS`), the flags (`--paxos-heartbeat-ms`), the validation and the help text.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import re

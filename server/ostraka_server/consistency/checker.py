@@ -1,7 +1,5 @@
 """Runs a node's comparisons and repairs, and exchanges their state with the other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 Replicas return either a *row hash* or a *row sum* of the range. A sum is cheaper, but can only show agreement.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Until then, the replica is an *unconfirmed copy*, which may merely repeat an err
 *witness*, whose rows count toward a majority.
 """
 
-from __future__ import annotations
-
 from ostraka._util.clock import Clock
 from ostraka._util.waiting import Backoff
 from ostraka.v1.exchange_pb2 import Reply

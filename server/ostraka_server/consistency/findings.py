@@ -1,7 +1,5 @@
 """Describes a comparison in the terms of the API, together with the results of the state digests."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from ostraka.v1.check_pb2 import ComparedReplica, CompareRangeResponse

@@ -1,7 +1,5 @@
 """Computes the row hash or the row sum of a key range on a replica of this node, in bounded steps."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

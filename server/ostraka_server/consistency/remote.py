@@ -1,7 +1,5 @@
 """Sends the RPCs of the Check service to the node that has a replica, which may be this one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from google.protobuf.message import Message

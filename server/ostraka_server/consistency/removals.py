@@ -1,7 +1,5 @@
 """Delays the removal of a running voter until the group can do without its rows as evidence."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Takes the leadership from a local replica that has diverged, and rebuilds it once that is safe."""
 
-from __future__ import annotations
-
 import logging
 
 from ostraka._util.clock import Clock, WallClock

@@ -1,7 +1,5 @@
 """Saves the state of each group's checks in `checks.json`, so that it survives a restart."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The periodic comparison of all rows, which the leader of each group runs at a limited rate."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from math import inf

@@ -3,8 +3,6 @@
 Range reads and reservations have their own modules, `ranges.py` and `reservations.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import merge
 from itertools import islice

@@ -3,8 +3,6 @@
 The shards are reserved one after another, in key order, so that no two reservations wait for each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@
 requests that need no atomicity, with one merge function per command (`merges.py`). `DESIGN.md` has the invariants.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections import deque

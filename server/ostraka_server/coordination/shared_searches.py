@@ -3,8 +3,6 @@
 A request joins only a search that has not begun yet, so its snapshot is still fresh.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Final

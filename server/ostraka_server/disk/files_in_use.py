@@ -3,8 +3,6 @@
 "Lost files" in `directory/DESIGN.md` has the rules.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

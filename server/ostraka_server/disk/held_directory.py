@@ -1,7 +1,5 @@
 """A directory that is used through a descriptor, because its path can come to name another directory, or none."""
 
-from __future__ import annotations
-
 import errno
 import os
 import weakref

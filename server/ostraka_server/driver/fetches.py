@@ -6,8 +6,6 @@ Rule 2. No further batch is sent while `IN_FLIGHT_BYTES_MAX` are in flight.
 Rule 3. A fetch that acknowledges nothing is a repetition. The entries are sent again only if they had time to arrive.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf

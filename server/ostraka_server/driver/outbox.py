@@ -1,7 +1,5 @@
 """Collects outgoing replica messages, so that each node receives them in one frame."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence

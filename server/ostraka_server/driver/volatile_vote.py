@@ -1,7 +1,5 @@
 """The vote of a node that has lost files. "Lost files" in `hosting/DESIGN.md` says when a leader counts it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ostraka_server.values import Ballot

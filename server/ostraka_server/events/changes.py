@@ -15,8 +15,6 @@ A *subject* is something whose state the log records. An empty value removes it.
 NODE, and each node in a value, is the `tag` of the node's ID.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The kinds of events, and the parts of an event that only admins may read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import StrEnum, auto
 from typing import Final

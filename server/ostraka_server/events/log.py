@@ -4,8 +4,6 @@ The events of each kind are numbered from 0, and stored in a ring of `EVENTS_PER
 counts, and the last recorded state of each subject.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Keeps a node's observations, in memory and in `events.json`, until its replica shows that the log has them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 The subject of an instance is `problem/OWNER/KIND/DIGEST`, and its value is the summary that describes its end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import Final

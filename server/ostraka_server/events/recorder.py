@@ -11,8 +11,6 @@ Such a change reaches the log in four steps:
 Other events, such as the start of a node, enter at step 3 through `record`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Reports large deletes and throttled users, in the node's log and as events."""
 
-from __future__ import annotations
-
 import logging
 from math import ceil, inf
 from typing import Final, Protocol

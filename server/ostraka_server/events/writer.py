@@ -1,7 +1,5 @@
 """Adds the observations of all nodes to the log. This is a task of the system group's leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Spreads work that thousands of clients cause at the same time over several iterations of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Estimators for rates and round trips. They have no clock; callers pass the time."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from math import exp, expm1

@@ -3,8 +3,6 @@
 Calls are limited in number and in bytes, which bounds their memory. `pacing.py` decides when an admitted call starts.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass

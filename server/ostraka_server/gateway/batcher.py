@@ -17,8 +17,6 @@ the same for callers that send one request per RPC.
 7. While calls wait for their turn (`pacing.py`), a connection with many requests gets batches of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Estimates how long a call to a shard spends on the links between nodes if nothing is queued there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ostraka_server.gateway.routing import ShardDescriptor

@@ -1,7 +1,5 @@
 """Executes the calls that this node's replicas can serve, after the checks that need a replica's state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

@@ -11,8 +11,6 @@ granted separately or has moved with a lock. A shard that does not respond may h
 ends no lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

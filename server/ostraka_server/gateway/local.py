@@ -1,7 +1,5 @@
 """Keeps the routing table up to date, from this node's replicas and from the reports of the other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial

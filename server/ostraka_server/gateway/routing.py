@@ -5,8 +5,6 @@ has the last word. The system group also stores the shard layout (`cluster/layou
 shard number once and to inform a starting node of shards of which it has no replica. Routing never waits for it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

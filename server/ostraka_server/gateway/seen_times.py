@@ -4,8 +4,6 @@ A time is *plausible* if a clock that this node can read has nearly reached it. 
 client send another one. The call then waits until some shard confirms that time, or else gets the highest real one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads and writes the rows of the system group, whose keys are not routed like those of clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

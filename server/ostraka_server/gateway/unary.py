@@ -6,8 +6,6 @@ has forwarded it usually times out first.
 `batcher.py` adds batching for puts, gets and simple transactions.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from math import inf

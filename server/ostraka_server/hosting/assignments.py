@@ -3,8 +3,6 @@
 The rules are numbered in `DESIGN.md`. Nothing here performs I/O.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

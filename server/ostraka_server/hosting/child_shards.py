@@ -3,8 +3,6 @@
 The rules are numbered in `DESIGN.md`. Without any one of them, some order of events loses or repeats writes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Limits the effects of a full, slow or hung disk. "Disk failures" in DESIGN.md has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from ostraka._util.clock import Clock

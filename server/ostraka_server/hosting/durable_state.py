@@ -1,7 +1,5 @@
 """Combines a replica's log and its store into the state from which consensus starts ("Recovery" in `DESIGN.md`)."""
 
-from __future__ import annotations
-
 from ostraka_server.disk.log import AcceptorLog, RecoveredGroup
 from ostraka_server.disk.store import Store
 from ostraka_server.epochs import ends_epoch

@@ -4,8 +4,6 @@ History yields to any work that needs its space, but only if the work can then p
 Each kind of work states a `Need`, and `choose_discards` applies the rule to it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum, auto

@@ -1,7 +1,5 @@
 """Keeps the groups from acknowledging writes that rely on lost files. "Lost files" in DESIGN.md has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import partial

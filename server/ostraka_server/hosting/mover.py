@@ -29,8 +29,6 @@ is the first to campaign in the next epoch. If no voter with a fast disk stays, 
 the seal itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

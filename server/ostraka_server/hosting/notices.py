@@ -1,7 +1,5 @@
 """Describes this node's replicas to the other nodes, and interprets their notices (`membership/notices.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ostraka_server.disk.log import MAX_GROUPS

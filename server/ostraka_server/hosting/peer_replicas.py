@@ -1,7 +1,5 @@
 """Keeps this node's replicas informed of the replicas that the other nodes of the directory have."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP

@@ -1,7 +1,5 @@
 """Runs the copy of a child shard's store that precedes a split, and keeps it within its limits."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

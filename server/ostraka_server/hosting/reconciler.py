@@ -1,7 +1,5 @@
 """Follows the notices of the other nodes: updates routing and peers, and opens and deletes this node's replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Indexes the notices of the other nodes by group, and detects the groups whose notices have changed."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A compaction is a command of the whole shard. A node therefore requests it in it
 proposes it. "Low disk space" in DESIGN.md has the rules.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

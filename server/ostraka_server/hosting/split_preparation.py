@@ -7,8 +7,6 @@ The leader names the split key in its notices, and each other replica reports it
 A replica that is not prepared does the work when it applies the split, which can delay its writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Finds the replicas of this node that cannot catch up, and the reason."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from math import inf

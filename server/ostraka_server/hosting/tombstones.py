@@ -4,8 +4,6 @@ The promise keeps a later replica of the same shard from voting in an earlier ep
 starting with an older state, such as that of a parent shard which applies its split late.
 """
 
-from __future__ import annotations
-
 from ostraka_server.disk.log import AcceptorLog, RecoveredGroup
 from ostraka_server.disk.store import ConnectionFactory
 from ostraka_server.epochs import FIRST_EPOCH, recovery_ballot, round_before

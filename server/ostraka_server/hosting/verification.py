@@ -1,7 +1,5 @@
 """Verifies a node's stores after a start, most of them while their replicas already vote (see `DESIGN.md`)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

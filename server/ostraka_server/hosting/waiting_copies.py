@@ -12,8 +12,6 @@ The exchange uses the three fields of `SpaceReport`:
    A requested split must be able to fit on every running voter, so that no history is discarded in vain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

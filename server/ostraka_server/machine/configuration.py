@@ -5,8 +5,6 @@ Rule 2. A seal changes the configuration only if it names the current epoch, or 
 Rule 3. A child shard starts with the epoch and the voters that its parent had at the split. Its epoch begins there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from ostraka_server.epochs import FIRST_EPOCH, Configuration, encode_voters

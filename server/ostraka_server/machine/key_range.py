@@ -10,8 +10,6 @@ Rule 4. A shard number is never reused. The system group allocates it (`gateway/
 Rule 5. A pinned shard is not split. A pin names the exact key range, so it fails if a split was applied before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

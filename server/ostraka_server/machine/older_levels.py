@@ -4,8 +4,6 @@ A leader of such a release can propose a request with newer fields inside it. Ev
 for the same reason as that leader does, whatever keys the newer fields name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

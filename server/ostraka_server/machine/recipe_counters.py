@@ -5,8 +5,6 @@ resumed, and the next increment of each such counter skips more numbers than the
 changes until then, so a restored shard has exactly the rows of its backup. The rule is part of the entry format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from ostraka._protocol.recipe_keys import is_counter_key

@@ -4,8 +4,6 @@ All records are loaded when a machine is created, and changed ones are written w
 own name prefix. The values are messages from `wire/record.proto`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 

@@ -5,8 +5,6 @@ Each handler takes the shard's revision and returns the new one.
 A *run* is one restore or import, and has an ID. It *closes* the shard to other requests until it ends.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice

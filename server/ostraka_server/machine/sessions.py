@@ -21,8 +21,6 @@ delayed write would take effect a second time. A client therefore resends an id 
 had no effect, and an id that is already registered is rejected.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple, cast

@@ -1,7 +1,5 @@
 """A hash chain over the effects of applied log entries. Replicas whose hashes differ at one slot have diverged."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from itertools import chain

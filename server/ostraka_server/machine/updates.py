@@ -4,8 +4,6 @@ Commands, transactions and the parts of cross-shard transactions all use `evalua
 put. The rules are in "Updates" in DESIGN.md, and are part of the entry format.
 """
 
-from __future__ import annotations
-
 import re
 
 from ostraka.v1 import common_pb2

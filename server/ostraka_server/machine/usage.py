@@ -6,8 +6,6 @@ Rule 3. A list that is older than the current one is ignored. After a recovery, 
 Rule 4. After a split, the parent keeps its sizes and the child starts at 0. Only the sum over all shards is meaningful.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -4,8 +4,6 @@ The system group stores it under one key, and every change is a conditional writ
 version never changes, so nodes may pass it to each other and simply keep the highest one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """The round trips that each node publishes in its notices, and the time that a voter needs to reach a quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 

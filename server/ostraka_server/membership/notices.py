@@ -4,8 +4,6 @@ Notices are hints for routing, for creating replicas and for deciding when a mov
 on them. Each node sends the notices of all its replicas with every report (`status/reporter.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple

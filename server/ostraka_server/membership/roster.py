@@ -1,7 +1,5 @@
 """This node's current view of the cluster's nodes: who they are, where they are, and who is waiting to join."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Ranks the voters of a group as its leader, by the node directory and their notices."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A lightweight Prometheus histogram. Recording an observation costs one binary search."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 The metrics themselves are defined in `node/metric_definitions.py`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass

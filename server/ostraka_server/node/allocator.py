@@ -1,7 +1,5 @@
 """Makes the C library reuse the memory of large messages, instead of returning it to the kernel after each one."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

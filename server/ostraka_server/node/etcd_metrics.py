@@ -3,8 +3,6 @@
 They describe the shard of etcd's API. They need no credentials, as in etcd, so they must not name keys or users.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Keeps the garbage collector's pauses short while thousands of clients have streams."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 

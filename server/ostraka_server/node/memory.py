@@ -1,7 +1,5 @@
 """Finds out how much memory the process may use."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -7,8 +7,6 @@ read the log or the stores, and does not notice a port that is in use.
 `tests/e2e/operations/test_check_and_start.py` compares it with a real start and a request to join.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple

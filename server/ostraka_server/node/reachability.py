@@ -5,8 +5,6 @@ It compares the advertised addresses with `members`, and performs the TLS handsh
 `members` can be outdated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

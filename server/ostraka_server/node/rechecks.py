@@ -7,8 +7,6 @@
 3. The checks only report. They never stop the node, whose open files may be the last copy of the data.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterable, Iterator

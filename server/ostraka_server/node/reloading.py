@@ -3,8 +3,6 @@
 The event loop only reads the last result. Each kind of file has a thread of its own, so that one share delays no other.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

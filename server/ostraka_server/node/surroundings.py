@@ -1,7 +1,5 @@
 """The interfaces through which a node uses time, randomness, the disk and the network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random, SystemRandom

@@ -13,8 +13,6 @@ faulty slot holds back slots of such an epoch that the log has marked as decided
 A call that changes the state also appends to the `Ready` whatever must become durable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

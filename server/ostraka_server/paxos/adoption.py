@@ -14,8 +14,6 @@ was chosen, it is the highest one reported.
 Until one of these holds, the candidate keeps collecting promises.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

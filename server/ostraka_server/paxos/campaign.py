@@ -8,8 +8,6 @@ proposes anything. If damaged log entries make it impossible to determine a chos
 An attempt that times out is replaced only when the pre-vote of the next one succeeds. Its promises count until then.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum, auto
 

@@ -4,8 +4,6 @@ Reordered messages often close a gap, so a follower fetches only after it has la
 immediately, and so does a replica that has just received a batch and knows that more is available.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ostraka_server.paxos.messages import Decided

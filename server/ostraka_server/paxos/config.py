@@ -1,7 +1,5 @@
 """The intervals and limits of a Paxos group. All times are in seconds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ostraka_server.paxos.acceptor import AHEAD_BYTES_MAX, AHEAD_ENTRIES_MAX

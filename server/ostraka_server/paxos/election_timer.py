@@ -18,8 +18,6 @@ Rule 8: A promise that arrives after its ballot was replaced shows that ballots 
 after the next promises, until a leader is heard. Lost messages prove nothing, so they never lengthen a wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf

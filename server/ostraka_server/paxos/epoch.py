@@ -6,8 +6,6 @@ replica still promises and accepts, because the replica that receives its vote d
 Rule 3: The rounds of an epoch are above those of all earlier epochs. Rounds seen in other epochs are ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 

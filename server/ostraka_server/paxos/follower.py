@@ -11,8 +11,6 @@ follower, and leaves few large gaps instead of many small ones.
 Rule 4: The response to a fetch leaves out the entries that the follower holds or is about to receive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from ostraka_server.paxos.acceptor import AHEAD_BYTES_MAX, AHEAD_ENTRIES_MAX

@@ -10,8 +10,6 @@ Rule 2: Recorded ids never change. A node that announces different ids is reject
 Rule 3: Each stage is durable before it is announced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import IntEnum

@@ -14,8 +14,6 @@ Rule 4: While at most one window of entries is missing, the lag grows only when 
 may be gone, or of a release whose heartbeats lack that report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

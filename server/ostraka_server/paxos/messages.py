@@ -4,8 +4,6 @@ Each has a ballot, which includes the epoch. A request has the sender's ballot, 
 request. The group, sender and receiver are in the envelope (`Send`, and the arguments of `Replica.step`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ostraka_server.values import Ballot, Entry, Faulty, ReplicaId

@@ -1,7 +1,5 @@
 """Majority quorums. Agreement depends on the fact that any two majorities of the same members intersect."""
 
-from __future__ import annotations
-
 
 def majority(members: int) -> int:
     """Return the smallest quorum size at which any two quorums intersect: 2 of 3, 3 of 4, 3 of 5."""

@@ -17,8 +17,6 @@ all followers confirms it. The round after each periodic heartbeat is sent to al
 See Ongaro, "Consensus: Bridging Theory and Practice", section 6.4.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The effects that a replica asks its driver to perform. The driver performs them in the order of the fields."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass

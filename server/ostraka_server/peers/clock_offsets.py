@@ -5,8 +5,6 @@ Each node sends these lower bounds back, which gives the other side an upper bou
 prove counts as an offset, so a slow network or a paused process is never mistaken for a wrong clock.
 """
 
-from __future__ import annotations
-
 from math import inf
 from statistics import median_low
 from typing import NamedTuple

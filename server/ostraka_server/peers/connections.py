@@ -3,8 +3,6 @@
 A connection that carries anything malformed is closed and opened again, without affecting the rest of the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from math import inf

@@ -9,8 +9,6 @@ Rule 3. A connection that ends within `FLAPPING_S` of the previous one counts as
 and the backoff continues.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

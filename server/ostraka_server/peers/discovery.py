@@ -7,8 +7,6 @@
 - An admitted node probes each applicant's advertised address, because a node that it cannot reach must not be admitted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Hashable

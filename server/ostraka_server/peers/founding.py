@@ -11,8 +11,6 @@ emptied later, and concurrent requests record the same list.
 `init` cannot detect a cluster whose remaining nodes are all down and are listed in neither setting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final

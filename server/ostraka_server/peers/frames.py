@@ -5,8 +5,6 @@ corruption often enough to matter at this volume (Stone and Partridge, SIGCOMM 2
 a reader that trusted a corrupt length could wait for hours for megabytes of data on an otherwise healthy connection.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from functools import lru_cache

@@ -14,8 +14,6 @@ both. A node that is down therefore causes no relaying.
 A closed connection is noticed within about 1 s, and a link that drops packets silently within 4.5 s.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

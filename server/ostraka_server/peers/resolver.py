@@ -6,8 +6,6 @@ reaches a name server that works.
 Rule 3: if a lookup is slow or fails, the addresses from the last successful lookup are used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

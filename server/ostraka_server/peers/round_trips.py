@@ -9,8 +9,6 @@ Rule 3: the result is an estimate, on which safety must never depend. If the rat
 is wrong by up to 0.1 ms.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

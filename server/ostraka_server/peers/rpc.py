@@ -13,8 +13,6 @@ Rule 5. Everything that is queued during one iteration of the event loop shares 
 A request is a command for a shard, or a unary RPC (`unary.py`). The rules apply to both.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ Rule 3. A frame that exceeds its lane's share is written in fragments.
 Rule 4. Above `QUEUED_BYTES_MAX`, the longest lane of replica messages is dropped. Consensus repairs that.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ data ahead of it or of its acknowledgement. Otherwise the window would mistake i
 Rule 4. If a full window is acknowledged all at once, a busy node was the limit and not the link. The window doubles.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Both ends are `asyncio.Protocol`s. Bytes arrive in the order in which they were written, or the connection is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Sequence

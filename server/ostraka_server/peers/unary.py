@@ -12,8 +12,6 @@ The receiver checks no permissions, because the sender has checked its client.
 An RPC is sent once, on one route. An error says that it was definitely not applied only if no node has executed it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 

@@ -12,8 +12,6 @@ A leaving node becomes REMOVED without a request, once no group needs it. Its re
 node may take the name of the one that it replaces, so several records can have the same name.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Explanations of blocked and delayed moves, each with its remedy. They do not name the group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Remembers the recent past of nodes and moves, which is all that placement needs to know about time."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

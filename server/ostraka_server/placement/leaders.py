@@ -1,7 +1,5 @@
 """Explains where the leaders of shards are. `cluster/leader_balancer.py` moves them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ostraka_server.membership.directory import Directory, State

@@ -1,7 +1,5 @@
 """Describes moves, and decides which of the planned moves and removals are due."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -15,8 +15,6 @@ Each planned move updates a model of the cluster, so `self._voters` has the vote
 impossible for now. It is listed only to report its obstacle, and leaves the model unchanged.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from math import inf

@@ -11,8 +11,6 @@ successor has taken. The view describes a node with these terms:
 A node that has only just become unreachable is thus neither present nor dead. It keeps its votes, but gets no new ones.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Their commands cannot be attributed, because they serve several workers and may run on another node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from google.protobuf.message import Message

@@ -1,7 +1,5 @@
 """The SDK clients that run inside a node, so that it executes the same code for a queue as a worker does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

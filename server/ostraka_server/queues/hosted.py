@@ -1,7 +1,5 @@
 """One queue on the node that dispatches it: its line of takes, and what makes a take safe to retry."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, defaultdict
 from collections.abc import Sequence

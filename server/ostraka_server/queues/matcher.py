@@ -12,8 +12,6 @@ The takers share each read of the head of the queue and one watch, and they neve
 - A *suspect* has one attempt left, and may have killed a worker. `Policy.is_suspect` explains why that matters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Hashable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Validates the requests of `ostraka.v1.Queue`, and builds its responses and errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, Literal

@@ -1,7 +1,5 @@
 """Executes the authorized requests of `ostraka.v1.Queue`, and sends each take to the node that dispatches its queue."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager

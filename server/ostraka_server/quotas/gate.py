@@ -4,8 +4,6 @@ The rules of a full disk (`commands/growth.py`) do not fit here. They accept eve
 let a runaway writer of short-lived keys through. They also reject overwrites, which elections use to renew a key.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple

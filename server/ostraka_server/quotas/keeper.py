@@ -3,8 +3,6 @@
 A *meter* counts the size of one quota's prefix in one shard (`machine/usage.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """Adds up the meters of all shards."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

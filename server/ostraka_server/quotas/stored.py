@@ -1,7 +1,5 @@
 """Reads and changes the list of quotas, which is one row of the system group."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,5 @@
 """Builds the entries that a recovery decides without a quorum. Nothing here performs I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from google.protobuf.message import DecodeError

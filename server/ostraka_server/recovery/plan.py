@@ -13,8 +13,6 @@ recovery skips ahead in these numbers.
 `finished_directory` marks it as complete. In between, `can_continue` says whether an interrupted plan can be resumed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Handles an operator's request: inspects the nodes, validates the request, and returns or starts the plan."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Mapping

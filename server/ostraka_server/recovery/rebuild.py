@@ -4,8 +4,6 @@ The entry for each slot follows from the plan and from the frozen logs. After a 
 continues after the replica's last decided slot.
 """
 
-from __future__ import annotations
-
 import logging
 
 from ostraka._transport import TransportError

@@ -1,7 +1,5 @@
 """Constructs a node's part of a recovery, and executes the plan that its node directory holds."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

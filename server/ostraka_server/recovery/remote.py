@@ -1,7 +1,5 @@
 """Calls the other nodes during a recovery. These RPCs work without any quorum."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from google.protobuf.message import DecodeError

@@ -1,7 +1,5 @@
 """The part of a recovery that every survivor plays: it reports its replicas, freezes them, and serves their logs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Tracks which components of a group have work, so that a step visits only those ("The agenda" in `DESIGN.md`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

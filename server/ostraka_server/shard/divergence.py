@@ -13,8 +13,6 @@ differ are already known to have diverged.
 Digests cover the effects of entries. The stored rows are compared by `consistency/`, which also repairs replicas.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field

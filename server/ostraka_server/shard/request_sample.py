@@ -1,7 +1,5 @@
 """Samples the keys of the requests that a replica serves, so that a split by load can choose its key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

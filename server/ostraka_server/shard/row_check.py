@@ -1,7 +1,5 @@
 """The findings and the progress of comparing one group's rows. `consistency/` performs the comparisons."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """The counters, the request rate and the readiness of a replica."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol

@@ -20,8 +20,6 @@ A replica votes in every state. The following conditions can hold in several sta
 Each flag is assigned only by the class that has it.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 

@@ -1,7 +1,5 @@
 """Transfers leadership to another replica, so that no request has to wait for an election timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from enum import Enum
 

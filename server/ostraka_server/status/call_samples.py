@@ -1,7 +1,5 @@
 """Recent request rates, latencies and CPU use of a node, which the status page plots without Prometheus."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple

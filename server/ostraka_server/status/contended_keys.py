@@ -1,7 +1,5 @@
 """Selects the contended keys that `ostraka txns` lists."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import nlargest
 from typing import NamedTuple

@@ -11,8 +11,6 @@ The message about an upgrade has no countdown, so that all nodes report the same
 Releases with the same feature level count as one, because nothing waits for their upgrade.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Selects the locks that the status page lists."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import nlargest
 

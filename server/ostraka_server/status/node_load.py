@@ -18,8 +18,6 @@ errors, its next share is proportional to `(sR + x) / utilization`. Two rules fo
    all nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from ostraka._util.clock import Clock

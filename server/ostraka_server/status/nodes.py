@@ -1,7 +1,5 @@
 """Reports all nodes, the voters of all shards and the moves, for the Nodes RPC, the status page and the metrics."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest

@@ -4,8 +4,6 @@ The other nodes are polled only on demand. A request waits for their responses, 
 visit. Requests that arrive close together share one poll, which bounds the load that visitors can cause.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 To add a problem, add a `Kind`, a check that yields it, an alert and a runbook entry.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

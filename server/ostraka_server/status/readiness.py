@@ -1,7 +1,5 @@
 """Explains why a node is not ready. DESIGN.md states the rules and the reasons for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import NamedTuple

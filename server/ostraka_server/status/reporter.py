@@ -16,8 +16,6 @@ The state digests are exchanged as follows, and `shard/divergence.py` compares t
 A replica that lags by more than eight comparisons is not compared until it catches up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The parts of a node that exist only after the cluster is formed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 

@@ -1,7 +1,5 @@
 """Interprets the Nodes report for the status page and the metrics, so that both judge the placement in the same way."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ostraka._protocol.health.reports import blocked, is_under_replicated

@@ -13,8 +13,6 @@ A sync is timed by the clock, so it also seems slow if the process is not schedu
    The rest is reported as a slow disk, because a loop that waits for reads starts too few syncs to reveal one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

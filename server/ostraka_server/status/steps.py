@@ -1,7 +1,5 @@
 """Runs the long computations of reports without blocking the event loop."""
 
-from __future__ import annotations
-
 from ostraka._util.clock import next_turn
 from ostraka_server.machine.mvcc.stepwise import Steps
 

@@ -1,7 +1,5 @@
 """Reads the kernel's counters of what the calling thread has waited for. Only Linux has all of them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Collects the tables of `ostraka top` and of the status page from all nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the CAs and the client certificates whose expiry will end a node's connections. See DESIGN.md."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial

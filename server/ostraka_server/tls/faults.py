@@ -1,7 +1,5 @@
 """Finds the reasons why peers would reject a node's certificate, by handshakes in memory."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from pathlib import Path

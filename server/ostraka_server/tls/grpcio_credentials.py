@@ -1,7 +1,5 @@
 """Selects the CAs for the engine grpcio, whose TLS library tries only one of several CAs with the same name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import NamedTuple

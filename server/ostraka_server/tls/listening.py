@@ -4,8 +4,6 @@ A TLS connection is passed to its protocol after the handshake, and a failed han
 server is not used, because it keeps its initial certificates and does not report failed handshakes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

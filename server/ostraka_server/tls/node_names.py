@@ -5,8 +5,6 @@ hook for handshakes, so the gRPC ports check each RPC instead, with either engin
 has used, so a port that also accepts clients follows the signatures of the verified chain to a CA for clients.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Callable, Iterable, Sequence

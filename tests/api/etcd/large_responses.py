@@ -1,7 +1,5 @@
 """Data and observations for the tests of responses that exceed a native page."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

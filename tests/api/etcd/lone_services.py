@@ -1,7 +1,5 @@
 """etcd's KV and Lease services on a single in-memory node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Iterable
 from random import Random
 from typing import Any

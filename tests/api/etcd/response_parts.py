@@ -1,7 +1,5 @@
 """A range whose response is built in several parts."""
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.calls.call import NODE
 from ostraka_server.wire import etcd_pb2 as etcd

@@ -1,7 +1,5 @@
 """etcd's keys stay within their prefix, and a write is retried only if it was definitely not applied."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import Status

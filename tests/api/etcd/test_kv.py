@@ -1,7 +1,5 @@
 """The KV service validates, compares and responds as etcd does."""
 
-from __future__ import annotations
-
 import asyncio
 import operator
 from itertools import product

@@ -1,7 +1,5 @@
 """A write whose response exceeds the limits of the state machine returns the same response as a small one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from random import Random

@@ -1,7 +1,5 @@
 """The Lease service follows etcd, and never reports a failure as an expired lease."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Large responses are built in parts, between which other tasks run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A range that exceeds a native page arrives whole and from one revision, or fails."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import product

@@ -1,7 +1,5 @@
 """Large responses share a node's memory without exceeding it, without a deadlock, and without delaying smaller ones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from math import inf

@@ -1,7 +1,5 @@
 """Each transport sends a response that was built in parts as one message."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """etcd's services and its JSON gateway follow the rule for unread responses, in every pool that they use."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Observes how a server drains a connection."""
 
-from __future__ import annotations
-
 from tests.api.grpc.echo import HOLD, Echo
 from tests.rigs.http2_client import NO_ERROR, NUMBER_MAX, PING, Http2Client, message
 

@@ -1,7 +1,5 @@
 """A service with every kind of RPC, on a real server, for the tests that control the frames of their client."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

@@ -1,7 +1,5 @@
 """A service whose responses carry load reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import grpc

@@ -1,7 +1,5 @@
 """The services that reflection describes, and a way to query them with grpcurl."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from unittest.mock import Mock

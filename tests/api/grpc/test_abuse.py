@@ -4,8 +4,6 @@ Most tests run the built-in engine without sockets. They count its function call
 not depend on the engine's own estimate of its costs. The last tests check both engines from outside.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tracemalloc

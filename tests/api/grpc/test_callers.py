@@ -4,8 +4,6 @@ An RPC that ran without a caller would have the node's rights, and one that kept
 user's rights. Both would show here as an allowed request.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 from random import Random

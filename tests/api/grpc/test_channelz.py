@@ -1,7 +1,5 @@
 """channelz over real gRPC: it reports the calls of the servers in its process, and only to local clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Behavior of real clients that other HTTP/2 and gRPC servers have been reported to mishandle."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

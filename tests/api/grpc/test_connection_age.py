@@ -1,7 +1,5 @@
 """An old stream is asked to retire, is served during the grace period, and is terminated if it stays open."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

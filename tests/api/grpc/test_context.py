@@ -1,7 +1,5 @@
 """Status codes have the names that Go's gRPC servers use."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

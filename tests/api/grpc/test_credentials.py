@@ -1,7 +1,5 @@
 """How the caller of a real RPC is identified."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Two real nodes, one with each engine, get the same requests and must respond alike, except for `DIFFERENCES`."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import gzip

@@ -3,8 +3,6 @@
 The client fails a test if the server exceeds a window or the frame size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

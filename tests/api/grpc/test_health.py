@@ -1,7 +1,5 @@
 """The health service: the status of nodes, services and shards, and the notification of watchers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """RPCs of every kind are counted by their final status. Calls of unknown methods are not counted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress

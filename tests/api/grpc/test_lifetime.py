@@ -1,7 +1,5 @@
 """Both engines drain old and idle connections in two steps, as they do when they stop, and detect dead clients."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 

@@ -1,7 +1,5 @@
 """gRPC's load balancers use the nodes' load reports, whether these arrive in trailers or out of band."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The behavior of a stream while its node is overloaded."""
 
-from __future__ import annotations
-
 from ostraka.v1.common_pb2 import Reason
 from ostraka_server.api.v1.exchange_service import OVERLOAD_PAUSE_S
 from tests.api.v1.exchange_streams import Stream, leading

@@ -1,7 +1,5 @@
 """A malformed request is rejected with the name of the expected message, and logs no traceback."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from random import Random

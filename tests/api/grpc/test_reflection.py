@@ -1,7 +1,5 @@
 """Reflection: v1alpha is tested with the real grpcurl, and v1 with a client that uses only the server's descriptors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Both engines implement gRPC's statuses, metadata, deadlines, cancellation, half-close and compression."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import tracemalloc

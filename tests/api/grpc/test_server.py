@@ -1,7 +1,5 @@
 """The limits of the client port. Each test reaches one limit."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import socket

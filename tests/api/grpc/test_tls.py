@@ -3,8 +3,6 @@
 `tests/tls` covers the key types, the CAs and the files of all ports.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """With either engine, a real client sees UNAVAILABLE when it returns to a stream that the node has ended."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from math import inf

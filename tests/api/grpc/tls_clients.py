@@ -1,7 +1,5 @@
 """The TLS contexts of test clients."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 

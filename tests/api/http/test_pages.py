@@ -1,7 +1,5 @@
 """The responses of /healthz and /readyz."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from http import HTTPStatus

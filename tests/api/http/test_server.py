@@ -1,7 +1,5 @@
 """The HTTP port: pages, error responses, and misbehaving or silent clients."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Access control for the status page's data, and the information that the public paths reveal."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 from typing import Any

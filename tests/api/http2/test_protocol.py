@@ -1,7 +1,5 @@
 """Tests the rules of RFC 9113 and of `Http2` itself, without an event loop. Section numbers refer to that RFC."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

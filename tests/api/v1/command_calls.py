@@ -1,7 +1,5 @@
 """Calls the unary services without a gRPC server."""
 
-from __future__ import annotations
-
 import grpc
 
 from ostraka._transport import DETAIL_KEY

@@ -1,7 +1,5 @@
 """Plays the client's side of an Exchange stream without a gRPC server."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any, cast

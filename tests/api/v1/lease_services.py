@@ -1,7 +1,5 @@
 """The lease and lock services of a node with several shards."""
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter
 from contextlib import contextmanager

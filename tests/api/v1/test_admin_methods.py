@@ -1,7 +1,5 @@
 """The table of administrative RPCs agrees with their `.proto` declarations."""
 
-from __future__ import annotations
-
 from google.protobuf import descriptor_pool
 
 from ostraka_server.admin.methods import METHODS

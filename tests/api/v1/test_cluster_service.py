@@ -1,7 +1,5 @@
 """The Cluster service: status reports, and the execution, forwarding and rejection of leader transfers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager

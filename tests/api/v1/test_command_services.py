@@ -1,7 +1,5 @@
 """The unary RPCs, which submit single calls to the gateway and use gRPC's own deadlines and errors."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """However an Exchange stream ends, the node releases its calls, their admitted bytes and its unsent replies."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import product
 

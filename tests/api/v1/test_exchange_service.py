@@ -1,7 +1,5 @@
 """The Exchange service: framing, out-of-order replies, and the isolation of a misbehaving client's stream."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from math import inf

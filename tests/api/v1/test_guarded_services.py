@@ -1,7 +1,5 @@
 """Access control in the services: batching of unary calls, streams, and responses that are already queued."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from random import Random

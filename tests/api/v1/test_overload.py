@@ -1,7 +1,5 @@
 """An overloaded node rejects whole frames cheaply, without decoding their calls."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import Reason

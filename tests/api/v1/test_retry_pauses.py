@@ -1,7 +1,5 @@
 """The pauses between the attempts of requests that a node retries on behalf of a client."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 from typing import Any

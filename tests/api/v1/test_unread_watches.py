@@ -1,7 +1,5 @@
 """The events that a Watch RPC has received count toward its backlog until they have been sent."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from ostraka.v1.exchange_pb2 import Command

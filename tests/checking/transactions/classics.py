@@ -1,7 +1,5 @@
 """The smallest history for each anomaly, and near misses without one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ostraka.checking import Outcome

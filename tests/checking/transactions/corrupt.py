@@ -1,7 +1,5 @@
 """Corrupts one property of one transaction in a history. The result may still be serializable."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

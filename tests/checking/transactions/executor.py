@@ -1,7 +1,5 @@
 """Runs overlapping random transactions at a chosen isolation level, and returns the history that clients observed."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A brute-force serializability check that tries every order and every subset of unknown transactions."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Compares the checker with the brute-force reference on thousands of small histories, valid and invalid."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Tests that exactly the expected anomalies are found, and that the report explains them."""
 
-from __future__ import annotations
-
 import textwrap
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that larger histories show exactly the anomalies that the literature predicts for their isolation level."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

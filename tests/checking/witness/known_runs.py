@@ -1,7 +1,5 @@
 """Small runs that the witness checker must accept, and others that it must reject."""
 
-from __future__ import annotations
-
 from ostraka.checking import Outcome
 from ostraka.checking.witness import Answer, Changed, Decided, Get, Put, Request, Row
 from tests.checking.witness.stores import Run, Seen

@@ -1,7 +1,5 @@
 """A brute-force witness check that tries every state for every read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from ostraka.checking import Outcome

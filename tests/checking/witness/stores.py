@@ -1,7 +1,5 @@
 """A miniature store that serves overlapping calls, and records the clients' observations and its order of commands."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Compares the checker with the brute-force reference on thousands of small runs, and runs it on larger good ones."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the independently written keyspace model matches the state machine, including reads of past states."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The smallest run that violates each rule, and the most similar runs that are valid."""
 
-from __future__ import annotations
-
 import random
 import textwrap
 from dataclasses import replace

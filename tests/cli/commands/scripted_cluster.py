@@ -1,7 +1,5 @@
 """A scripted cluster and a session for the administrative commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka._cli.session import Session

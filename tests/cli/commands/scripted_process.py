@@ -1,7 +1,5 @@
 """A substitute for the child process of `lock` and `elect`."""
 
-from __future__ import annotations
-
 from ostraka._cli.process import child
 
 

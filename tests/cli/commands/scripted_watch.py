@@ -1,7 +1,5 @@
 """Runs `ostraka watch` as a real process, with the events that are listed in the file named by its first argument."""
 
-from __future__ import annotations
-
 import ast
 import signal
 import sys

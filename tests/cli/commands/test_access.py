@@ -1,7 +1,5 @@
 """The commands `user`, `role`, `token` and `access`, and the other commands for a restricted user."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Tests `ostraka backup create` and `update` against a real node: their output, pipes, signals and full disks."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

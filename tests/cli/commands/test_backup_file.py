@@ -1,7 +1,5 @@
 """`ostraka backup verify`, `info` and `query`, and `ostraka load` with a backup."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """The output of `ostraka balance` for an in-memory cluster."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`ostraka certs` creates each CA once, and issues new certificates on every run."""
 
-from __future__ import annotations
-
 import json
 import stat
 from pathlib import Path

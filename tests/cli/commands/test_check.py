@@ -1,7 +1,5 @@
 """`ostraka check` reports which replica differs and the state of its repair, and sets its exit code accordingly."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

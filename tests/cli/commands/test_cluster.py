@@ -1,7 +1,5 @@
 """The commands `status`, `members`, `shards`, `split`, `transfer-leader`, `upgrade`, `txns` and `txn-status`."""
 
-from __future__ import annotations
-
 import json
 
 from ostraka._cli.output.messages import as_json

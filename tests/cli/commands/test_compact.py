@@ -1,7 +1,5 @@
 """`ostraka compact --all` also discards what the last write has deleted, which a compaction at a revision keeps."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka import Compacted

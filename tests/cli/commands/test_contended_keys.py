@@ -1,7 +1,5 @@
 """The contended keys in the output of `ostraka txns`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

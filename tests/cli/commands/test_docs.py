@@ -1,7 +1,5 @@
 """`ostraka docs` lists the pages of the manual, and shows a page or a section."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """What `dump` and `load` do with keys that have a TTL or a lease, and with the keys of the recipes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

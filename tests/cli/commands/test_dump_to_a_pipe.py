@@ -1,7 +1,5 @@
 """A dump whose reader is slow must keep its event loop running, because that loop renews the compaction hold."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

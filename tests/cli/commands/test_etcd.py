@@ -1,7 +1,5 @@
 """`ostraka etcd enable` and `ostraka etcd status`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

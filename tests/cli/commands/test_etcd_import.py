@@ -1,7 +1,5 @@
 """The options, output and exit codes of `etcd import`. The simulator tests the import itself."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """`ostraka events`: filters, the limit for each kind, JSON, and following through an outage."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

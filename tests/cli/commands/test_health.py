@@ -1,7 +1,5 @@
 """The verdict of `status` and `health`, and waiting for a healthy cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

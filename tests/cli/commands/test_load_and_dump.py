@@ -1,7 +1,5 @@
 """The commands `load` and `dump`, separately and as a round trip."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

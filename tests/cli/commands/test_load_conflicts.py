@@ -1,7 +1,5 @@
 """What `load` does with keys that already exist."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests in virtual time that `lock` and `elect` outlast an outage for as long as `--wait` allows, and no longer."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests `locks`, `lock-info` and the arguments of `lock` and `elect`. See also `test_lock_commands.py`."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 

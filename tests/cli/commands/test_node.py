@@ -1,7 +1,5 @@
 """The `node` commands, run with the real SDK against an in-memory cluster."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`del --paged` deletes a range of any size, and a plain `del` stays atomic."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

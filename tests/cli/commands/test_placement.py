@@ -1,7 +1,5 @@
 """The `placement` and `move` commands, run with the real SDK against an in-memory cluster."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """`ostraka quota set`, `list` and `remove`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

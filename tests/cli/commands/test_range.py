@@ -1,7 +1,5 @@
 """The `range` command."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

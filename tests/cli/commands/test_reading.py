@@ -1,7 +1,5 @@
 """The commands `get` and `compact`, and the read options of `get`, `range` and `--count`."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 

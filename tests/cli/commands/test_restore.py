@@ -1,7 +1,5 @@
 """The options, output and exit codes of `restore`. The simulator tests the restore itself."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

@@ -1,7 +1,5 @@
 """`ostraka serve` builds the node's configuration from options, environment variables and a file."""
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
 

@@ -1,7 +1,5 @@
 """`ostraka serve --check` finds what would stop a node, and changes nothing."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The output and the errors of `ostraka shards` and `ostraka split`."""
 
-from __future__ import annotations
-
 import json
 import sys
 

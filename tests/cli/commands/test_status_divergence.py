@@ -1,7 +1,5 @@
 """`ostraka status` shows the replicas that any node reports as diverged."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

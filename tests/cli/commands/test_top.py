@@ -1,7 +1,5 @@
 """`ostraka top`: its tables, its JSON, and refreshing in a terminal."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The `txn` command: its prompts, its output, and how it reports invalid lines."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

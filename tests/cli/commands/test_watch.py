@@ -1,7 +1,5 @@
 """Tests the output, the stop conditions and the resume position of `ostraka watch` against a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

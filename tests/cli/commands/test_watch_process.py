@@ -1,7 +1,5 @@
 """Tests how `ostraka watch` treats the command of --exec, signals and the reader of its output."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

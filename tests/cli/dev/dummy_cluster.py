@@ -4,8 +4,6 @@ The arguments are the data directory and the children's behavior: `serve`, `igno
 exit with that code.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

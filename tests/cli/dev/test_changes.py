@@ -1,7 +1,5 @@
 """Adding, wiping and removing the nodes of a running development cluster."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

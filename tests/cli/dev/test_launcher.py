@@ -1,7 +1,5 @@
 """Closing a launcher kills every process that it has started, and the children of those processes."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

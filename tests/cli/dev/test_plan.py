@@ -1,7 +1,5 @@
 """Names, ports and files of a development cluster."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from pathlib import Path

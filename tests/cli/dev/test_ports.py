@@ -1,7 +1,5 @@
 """`ostraka dev` rejects ports that are in use, because it would otherwise probe another program as its own node."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

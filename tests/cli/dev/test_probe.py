@@ -1,7 +1,5 @@
 """`ostraka dev` reports a node as ready only once it has the requested shards."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Real processes under the supervisor are restarted when killed, stop with it, and are never orphaned."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """`ostraka dev --split-at` passes its keys to the nodes as shard boundaries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

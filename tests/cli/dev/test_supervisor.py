@@ -1,7 +1,5 @@
 """The supervisor's decisions, tested with a simulated process table."""
 
-from __future__ import annotations
-
 import math
 import signal
 

@@ -1,7 +1,5 @@
 """An etcd cluster in memory, in place of an import's transport. It uses the server's message definitions."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Imports from etcd into whole nodes: the result, interruptions, races, watches and backups."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """How an import reads etcd: its endpoints, its pages, and the check that nobody writes."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Reads the files that users have, including the exports of other stores."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

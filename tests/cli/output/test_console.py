@@ -1,7 +1,5 @@
 """Output is safe to display, is never truncated in a pipe, and fits a terminal."""
 
-from __future__ import annotations
-
 import json
 from contextlib import redirect_stdout
 

@@ -1,7 +1,5 @@
 """The targets of `dump`: files, which are replaced atomically, and pipes, devices and links."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """The progress of a change of nodes, as a fraction, as text, and as occasional lines in a log."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests in virtual time how `lock` and `elect` stop a command, including one that cannot be killed."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from types import SimpleNamespace

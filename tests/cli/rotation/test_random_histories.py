@@ -4,8 +4,6 @@ The test knows which files are complete and in which order they were created. Af
 for each file that has disappeared. It uses none of the code that selects backups.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterable

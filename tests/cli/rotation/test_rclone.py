@@ -1,7 +1,5 @@
 """An upload by the real rclone needs only the permission to add objects, and counts only if it has happened."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

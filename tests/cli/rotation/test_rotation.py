@@ -3,8 +3,6 @@
 A function stands in for rclone. test_rclone.py and tests/deploy use the real program.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

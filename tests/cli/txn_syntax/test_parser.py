@@ -1,7 +1,5 @@
 """The text form of a transaction: its sections, compares, operations and tokens."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka._cli.txn_syntax.compares import compare

@@ -1,7 +1,5 @@
 """The checks of locks and watches, the rules of evidence, and the saved history."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka._cli.verify import checks

@@ -1,7 +1,5 @@
 """`ostraka verify` with the real SDK against one node in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

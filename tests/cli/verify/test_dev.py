@@ -1,7 +1,5 @@
 """`ostraka verify --dev` with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

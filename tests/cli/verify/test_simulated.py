@@ -1,7 +1,5 @@
 """The verifier against simulated clusters: it detects seeded bugs, and raises no false alarm on correct ones."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from random import Random

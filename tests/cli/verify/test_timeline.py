@@ -1,7 +1,5 @@
 """The measurements of a run are accurate and bounded."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Blocking calls that do their own I/O, against gRPC servers in this process."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """Blocking calls from exit handlers, and from finalizers that run while the interpreter exits."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.client.blocking.threads import cluster, printed

@@ -1,7 +1,5 @@
 """A fork waits until the background event loop is between two callbacks, so the child inherits no held lock."""
 
-from __future__ import annotations
-
 from tests.client.blocking.threads import SETTING, needs_fork, printed
 
 pytestmark = needs_fork

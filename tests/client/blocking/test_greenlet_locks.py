@@ -1,7 +1,5 @@
 """gevent's locks fail between threads, so the SDK's threads must not take those of the application."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.client.blocking.threads import SETTING, needs_fork, printed

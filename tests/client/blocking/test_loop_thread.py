@@ -1,7 +1,5 @@
 """The synchronous client's background thread, and its behavior on interruption, close, exit and fork."""
 
-from __future__ import annotations
-
 import pickle
 import signal
 import threading

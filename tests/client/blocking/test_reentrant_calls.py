@@ -1,7 +1,5 @@
 """Blocking calls from finalizers, signal handlers and logging handlers, which can run on any thread at any time."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import logging

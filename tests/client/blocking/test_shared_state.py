@@ -3,8 +3,6 @@
 There, another thread can change a set or dict while `tuple` or `list` iterates over it. Only `copy` is atomic.
 """
 
-from __future__ import annotations
-
 import random
 
 from ostraka import Client

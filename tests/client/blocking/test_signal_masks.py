@@ -1,7 +1,5 @@
 """The SDK's threads take none of the application's signals, and its callbacks have the application's signal mask."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

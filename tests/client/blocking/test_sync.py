@@ -1,7 +1,5 @@
 """The public behavior of the synchronous client. Retries are tested with the asyncio client."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import weakref

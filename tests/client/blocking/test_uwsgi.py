@@ -1,7 +1,5 @@
 """A blocking client starts no thread in a uWSGI master if it can avoid that. tests/e2e/servers runs the real server."""
 
-from __future__ import annotations
-
 import os
 import sys
 from types import SimpleNamespace

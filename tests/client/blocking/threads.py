@@ -1,7 +1,5 @@
 """Runs the synchronous client in other threads and in other processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

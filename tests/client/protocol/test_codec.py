@@ -1,7 +1,5 @@
 """The encoding of keys, ranges and read options in requests, and the decoding of responses."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any

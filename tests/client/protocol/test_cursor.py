@@ -1,7 +1,5 @@
 """Properties of a cursor, checked against a model that stores one revision for each key."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

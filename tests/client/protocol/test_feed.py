@@ -1,7 +1,5 @@
 """A feed against a scripted source, which holds each request until the test responds to it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

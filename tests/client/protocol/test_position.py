@@ -1,7 +1,5 @@
 """The text form of positions, and the revisions that they contain."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A position names its cluster, and every other cluster rejects it."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka._protocol.position import Position

@@ -1,7 +1,5 @@
 """Token files are accepted in common encodings, and no message or repr contains a token."""
 
-from __future__ import annotations
-
 import codecs
 import logging
 import os

@@ -1,7 +1,5 @@
 """Opens a connection to a scripted node, and starts calls on it."""
 
-from __future__ import annotations
-
 import asyncio
 
 from ostraka._transport.connection import Connection

@@ -1,7 +1,5 @@
 """A name service for tests, which replaces the system's resolver."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Small servers on loopback ports, and the errors that a transport reports for them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Connecting to nodes over real sockets, with proxy variables and changing DNS records."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

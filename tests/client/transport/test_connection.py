@@ -1,7 +1,5 @@
 """A connection to one node: framing, deadlines, limits and broken streams."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The retirement of connections, and the pool that replaces retired and ended connections."""
 
-from __future__ import annotations
-
 import asyncio
 
 from ostraka._transport.connection import ConnectionPool

@@ -1,7 +1,5 @@
 """A token reaches a real gRPC server, but no compression table, no log and no unencrypted network."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Tests the transport against a real grpcio server: sockets, statuses and metadata."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine

@@ -1,7 +1,5 @@
 """gRPC over a link that stalls: handshakes survive the calls that time out, and keepalive ends dead connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """A client's certificate files: validation, error messages and reloading."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 from pathlib import Path

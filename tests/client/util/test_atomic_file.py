@@ -1,7 +1,5 @@
 """Replacing a file on shares that lack a part of POSIX, and next to the files of other writers."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The real clock never fires early, even if the event loop's timers do."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from functools import partial

@@ -1,7 +1,5 @@
 """Timeouts and renewals follow real time while an application's test has replaced `time.monotonic`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

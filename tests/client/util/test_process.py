@@ -1,7 +1,5 @@
 """Checks of the process in which a client runs. `test_forks.py` tests forks and gevent with real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

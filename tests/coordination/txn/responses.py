@@ -1,7 +1,5 @@
 """Makes the responses of clusters with different shard boundaries comparable."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf.message import Message

@@ -1,7 +1,5 @@
 """A cross-shard request that times out or is cancelled releases its claims immediately, at every step (rule X12)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

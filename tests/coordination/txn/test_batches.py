@@ -1,7 +1,5 @@
 """The coordinator runs a batch of cross-shard transactions as one attempt, in which each has its own outcome."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

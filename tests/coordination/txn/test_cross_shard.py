@@ -1,7 +1,5 @@
 """A cross-shard transaction has the same effect and the same response as it would have in one shard."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

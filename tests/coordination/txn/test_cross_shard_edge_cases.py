@@ -1,7 +1,5 @@
 """Cross-shard transactions behave as in a single shard when they interact with splits, leases and limits."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

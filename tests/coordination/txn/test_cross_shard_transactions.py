@@ -1,7 +1,5 @@
 """Cross-shard transactions are atomic, even during failures, and leave no state behind."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

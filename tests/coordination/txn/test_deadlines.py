@@ -1,7 +1,5 @@
 """A cross-shard transaction gets a truthful reply at its deadline, even if other nodes never respond."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The writers of a key outside the anchor form a queue, in which each stage follows the previous resolve (rule X19)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """An attempt that is abandoned because a shard is down sends no commit (rules X9 and X14)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Every read option, crossed with every kind of cross-shard write in every state before it is resolved."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime

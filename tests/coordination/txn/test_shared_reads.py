@@ -1,7 +1,5 @@
 """Equal wide reads share their attempts, but neither their errors nor their deadlines (rule X18)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from ostraka.v1.exchange_pb2 import Command, Reply

@@ -1,7 +1,5 @@
 """The error of a cross-shard transaction is true of one instant, and costs others little (rule X17)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

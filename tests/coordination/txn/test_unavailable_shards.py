@@ -1,7 +1,5 @@
 """A request that spans an unavailable shard does not stop the writes to the other shards (rules X14 and X15)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from unittest.mock import AsyncMock, patch

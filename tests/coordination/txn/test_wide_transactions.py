@@ -1,7 +1,5 @@
 """Requests over many distant shards take a number of round trips that does not grow with the number of shards."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A transaction stays atomic while one kind of its messages is withheld for longer than every cleanup timer."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown

@@ -1,7 +1,5 @@
 """The messages of a cross-shard transaction that scenarios withhold."""
 
-from __future__ import annotations
-
 CASES = {
     "stage": [("stage", b"z", False)],
     "stage reply": [("stage", b"z", True)],

@@ -1,7 +1,5 @@
 """Tests of a node's data directory: its identity, its recorded state, and the directories that are rejected."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

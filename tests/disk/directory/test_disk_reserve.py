@@ -1,7 +1,5 @@
 """Tests of when writes are rejected for lack of disk space, and of when they resume."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

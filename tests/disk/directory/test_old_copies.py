@@ -1,7 +1,5 @@
 """A node that starts from an old copy of its data directory stops, whichever peer it reaches first."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the detection of a data directory that was restored from an old copy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

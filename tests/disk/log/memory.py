@@ -8,8 +8,6 @@ The fault model is:
 - A failed sync loses the data that it should have saved, although reads continue to return that data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from errno import ENOSPC
 from random import Random

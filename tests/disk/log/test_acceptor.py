@@ -1,7 +1,5 @@
 """Tests of the public interface of the acceptor log."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.disk.log import (

@@ -1,7 +1,5 @@
 """Tests of power loss. Recovery must find all flushed data, may find unflushed data, and finds nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random

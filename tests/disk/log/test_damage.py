@@ -1,7 +1,5 @@
 """Tests that damage to synced data is either reported or harmless, and never silently shortens the log."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of the contract that in-memory and POSIX files share, and of the features specific to each."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

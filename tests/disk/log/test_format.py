@@ -1,7 +1,5 @@
 """Tests of encoding and decoding manifests and records."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

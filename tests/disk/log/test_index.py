@@ -1,7 +1,5 @@
 """Compares the slot index with a dict."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

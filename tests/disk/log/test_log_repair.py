@@ -3,8 +3,6 @@
 Identifiable entries are repaired from peers, and any other damage stops the node.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

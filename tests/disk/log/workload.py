@@ -1,7 +1,5 @@
 """A random workload for a small log, with a model of the contents that the log must have."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

@@ -1,7 +1,5 @@
 """A store that has rows, for the tests of damage and upkeep."""
 
-from __future__ import annotations
-
 from ostraka_server.disk.store import Owner, Store
 from ostraka_server.levels import Level
 from ostraka_server.values import EMPTY_STATE, Delta, Row

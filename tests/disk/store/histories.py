@@ -1,7 +1,5 @@
 """Generates random histories in the form of the deltas that a state machine writes to its store."""
 
-from __future__ import annotations
-
 from random import Random
 
 from ostraka_server.disk.store import blocks, key_index, past, statements, store, verification, versions

@@ -1,7 +1,5 @@
 """Copies a snapshot from one store to another."""
 
-from __future__ import annotations
-
 from ostraka_server.disk.store import ConnectionFactory, Owner, Store, complete, take
 from ostraka_server.values import Delta, MachineState, Row
 

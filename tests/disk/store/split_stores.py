@@ -1,7 +1,5 @@
 """The stores of a parent shard and its child."""
 
-from __future__ import annotations
-
 from ostraka_server.disk.store import MemoryFactory, Owner, Store
 from ostraka_server.values import Delta, MachineState, Row
 

@@ -1,7 +1,5 @@
 """Tests that a damaged store either has exactly the written contents or is rejected."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """The mark of an unconfirmed copy, and the file that keeps the rows of a discarded store."""
 
-from __future__ import annotations
-
 import json
 import re
 import sqlite3

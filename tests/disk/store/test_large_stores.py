@@ -1,7 +1,5 @@
 """The work for each key of a scan, a start and a split does not grow with the store."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from random import Random
 

@@ -1,7 +1,5 @@
 """Blocks of old row versions store lease ids in an optional last column."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import pytest

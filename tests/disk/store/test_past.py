@@ -1,7 +1,5 @@
 """Compares the store's old row versions with a dict-based model, on random histories."""
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 from random import Random

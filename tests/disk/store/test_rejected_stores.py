@@ -1,7 +1,5 @@
 """Tests that foreign, unsupported and invalid store files are rejected with a specific error."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Stores and snapshots pass between this code and the previous release, even if their page sizes differ."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """A scrub finds every kind of damage to the indexed layout, while the store is being written."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import sys

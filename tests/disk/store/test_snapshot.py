@@ -1,7 +1,5 @@
 """Tests of copying a snapshot during writes, reassigning it to another node, and replacing that node's store."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A store's files stay close to the size of its data, and shrink when data is removed."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Blocks and runs are tiny, and each key is tried as the split key. The split ther
 key of blocks and runs, and between the blocks that hold the versions of one key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from copy import deepcopy

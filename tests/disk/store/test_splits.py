@@ -1,7 +1,5 @@
 """Tests of a store during a split: the child starts with a copy, and each side deletes the other's rows."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -5,8 +5,6 @@ same time, so that they get equal shares of the CPU and the disk, however the ma
 are much noisier: each round meets other stalls of the disk, and a cluster flushes during the rounds of the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A record is durable once an `fdatasync` of its file has returned 0, provided tha
 of the whole record had returned.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

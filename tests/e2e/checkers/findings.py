@@ -1,7 +1,5 @@
 """Collects all figures of a scenario before checking any, so that a failure reports all of them."""
 
-from __future__ import annotations
-
 
 class Findings:
     """The figures of a scenario, and the requirements that they violate."""

@@ -1,7 +1,5 @@
 """The final check of every run with faults."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ostraka.checking import check_linearizable, dump_operations, lost_writes

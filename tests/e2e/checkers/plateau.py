@@ -1,7 +1,5 @@
 """Decides whether the use of a resource has leveled off below its limit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median
 from typing import NamedTuple

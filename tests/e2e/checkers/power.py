@@ -5,8 +5,6 @@ may any prefix of the name changes since a directory's last sync. A rename is th
 has been synced.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@ call until it has logged them. If one call's return precedes another's entry, th
 began.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The durability checker detects each kind of violation in hand-made traces."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Runs the load and its check against correct and faulty in-memory stores, to show that faults are detected."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import cast

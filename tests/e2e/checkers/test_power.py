@@ -1,7 +1,5 @@
 """Tests the model of power losses on hand-made traces."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """A trace that the parser cannot read fails the check, instead of hiding system calls from it."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

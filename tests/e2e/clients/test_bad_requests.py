@@ -1,7 +1,5 @@
 """Invalid requests are rejected with a reason and a remedy, and do not affect other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads are balanced over the nodes of a real cluster by their load reports, and avoid a dead or hung node."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable, Coroutine

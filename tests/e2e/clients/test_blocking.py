@@ -1,7 +1,5 @@
 """A blocking client with one thread, whose calls do their own I/O, against real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Connections are replaced several times per second under load."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The gRPC port of etcd's API on a real node: its limits, its connections, its shutdown and what it does not serve."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

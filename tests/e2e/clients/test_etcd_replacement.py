@@ -1,7 +1,5 @@
 """What etcd's clients see of a real node that waits to join, and of one that has been removed."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from http.client import HTTPConnection

@@ -1,7 +1,5 @@
 """Runs the programs in examples/ against one real cluster, as a reader would."""
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """The SDK in processes that fork or use gevent: plain programs, multiprocessing, gunicorn and Celery."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

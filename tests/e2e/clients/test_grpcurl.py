@@ -1,7 +1,5 @@
 """Calls every RPC as a user would who has grpcurl but no .proto file."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests `ostraka lock` and `ostraka elect` as real processes: signals, process trees and inherited state."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pty

@@ -1,7 +1,5 @@
 """Locks between real processes: suspended holders, killed leaders and a typical user program."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

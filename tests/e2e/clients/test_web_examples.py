@@ -1,7 +1,5 @@
 """The shops for FastAPI and Django, as their guides show them: from an installed wheel, under their real servers."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A node survives any bytes on any port, and logs the connections that it rejects."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """A replica catches up after the others have truncated the log entries that it lacks."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

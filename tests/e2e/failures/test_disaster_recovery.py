@@ -1,7 +1,5 @@
 """The commands of docs/operate/recovery.md work on real clusters, and print the output that the guide shows."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

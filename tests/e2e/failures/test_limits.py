@@ -1,7 +1,5 @@
 """A real node rejects the streams and connections beyond its limits, and reports that."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

@@ -6,8 +6,6 @@
 | All   | Writes fail, and a backup has every acknowledged one. | The same, unless the row has destroyed the files. |
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """One file of a data directory is lost or rolled back. The node rejects the directory, or recovers all of its data."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

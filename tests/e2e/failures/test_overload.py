@@ -1,7 +1,5 @@
 """An overloaded node rejects the excess, stays within its memory limit and recovers completely."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

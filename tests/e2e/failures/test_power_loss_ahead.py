@@ -4,8 +4,6 @@ That node's log writes nothing from the moment of an event on. A kill therefore 
 no unsynced record of the log survives, and every write to a store does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

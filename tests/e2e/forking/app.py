@@ -1,7 +1,5 @@
 """A web application that uses its client while it is imported, as gunicorn's master does with `--preload`."""
 
-from __future__ import annotations
-
 import os
 
 from ostraka import Client

@@ -1,7 +1,5 @@
 """Programs that fork while they use a client. Run one as `python -m tests.e2e.forking.forks NAME`."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """A Celery application whose main process has made calls. Its broker is the working directory."""
 
-from __future__ import annotations
-
 from celery import Celery, signals
 
 from tests.e2e.forking import app

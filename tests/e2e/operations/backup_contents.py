@@ -1,7 +1,5 @@
 """Fills a cluster for a backup, and summarizes its contents for a comparison after the restore."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The address of a node's status page, and text that the page must not interpret."""
 
-from __future__ import annotations
-
 from ostraka.testing._devcluster.ports import HOST
 from tests.e2e.harness import Cluster
 

@@ -1,7 +1,5 @@
 """Access control with real processes and TLS: other clients, restores, lockouts, and the secrecy of tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

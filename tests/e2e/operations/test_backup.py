@@ -1,7 +1,5 @@
 """A backup of three real nodes is restored into one node and into five, through a file and through a pipe."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

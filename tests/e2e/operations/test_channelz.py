@@ -1,7 +1,5 @@
 """Inspects a node's channelz service with grpcurl, as an operator does when troubleshooting."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """`ostraka serve --check` predicts what happens when the same node starts and asks to join a running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterator

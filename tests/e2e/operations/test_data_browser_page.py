@@ -1,7 +1,5 @@
 """The data browser of `ostraka dev` in Chromium. The tests use only the keyboard."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

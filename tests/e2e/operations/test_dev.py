@@ -1,7 +1,5 @@
 """`ostraka dev` with real nodes. Its decision logic is tested in tests/cli."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Real nodes with TLS and access control work with the RPC engine grpcio, and while their engines differ."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

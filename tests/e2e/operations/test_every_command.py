@@ -3,8 +3,6 @@
 The working directory has a module with the name of each standard module, and no process may import one of them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A start on a failed volume exits with 1, so that a process manager tries again. Only wrong contents are final."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -3,8 +3,6 @@
 Where a block names a host such as `db1`, the test substitutes the address of one of its own nodes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

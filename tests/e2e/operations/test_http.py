@@ -1,7 +1,5 @@
 """The metrics and health checks on the HTTP port."""
 
-from __future__ import annotations
-
 import re
 import urllib.request
 

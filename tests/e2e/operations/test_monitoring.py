@@ -1,7 +1,5 @@
 """Every query of the dashboard, the rules and the runbook finds data in a busy cluster with TLS and two shards."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real nodes whose `tls.ca` is an organization's root CA, which also signs the certificates of other services."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Installs the packages into empty environments, as users do, and runs them from there."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

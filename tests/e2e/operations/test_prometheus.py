@@ -1,7 +1,5 @@
 """A real Prometheus scrapes a real cluster, and accepts the files in deploy/prometheus."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from math import ceil

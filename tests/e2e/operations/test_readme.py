@@ -4,8 +4,6 @@ The guide to the etcd API starts its own cluster with its first block, and runs 
 tests/e2e/reader.py has the conventions for blocks, and a command that runs a single page.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Real nodes warn of the faults that wait for a restart, and keep running until an operator has dealt with them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

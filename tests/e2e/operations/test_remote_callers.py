@@ -1,7 +1,5 @@
 """Nodes on an address that is not a loopback address, which exists only in the test's own network namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A misconfigured node exits with the problem and its remedy, and the other nodes keep serving."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The status page in a real browser: it shows the cluster, detects a dead node, and escapes user-provided names."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

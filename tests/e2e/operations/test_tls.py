@@ -1,7 +1,5 @@
 """A cluster with TLS on all ports: accepted and rejected peers, their errors, and certificate rotation under load."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The status page shows the load by client and key in a real browser, and treats keys as text."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

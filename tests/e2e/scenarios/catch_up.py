@@ -1,7 +1,5 @@
 """A replica that was down while the others truncated their logs catches up from a snapshot, under load."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from math import inf

@@ -1,7 +1,5 @@
 """Runs `make run` and the commands that it prints, in a fresh clone with an empty environment."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

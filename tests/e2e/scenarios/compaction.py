@@ -1,7 +1,5 @@
 """Compacts a million revisions under load. Requests must not stall, and the disk space must be reclaimed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ The verifier starts only once the competitors have exhausted the memory for resp
 disk space for history, so the check does not depend on their speed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter, deque

@@ -3,8 +3,6 @@
 Usage: `python -m tests.e2e.scenarios.crashing_node MOMENT TIMES COMMAND...`, where COMMAND starts a node.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

@@ -1,7 +1,5 @@
 """Measures the CPU time and the memory that an idle cluster uses."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

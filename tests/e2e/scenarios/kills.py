@@ -3,8 +3,6 @@
 Each round writes its own keys and is checked separately. All rounds use the same cluster and client.
 """
 
-from __future__ import annotations
-
 import random
 import signal
 import sys

@@ -4,8 +4,6 @@ The run consists of equal steps, so its course depends on the bytes written and 
 writes half a log segment, runs new clients, compacts the history, and measures every node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import defaultdict

@@ -3,8 +3,6 @@
 `bench/many_keys.py` measures how fast it does so.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -10,8 +10,6 @@ the overload has lasted, which compares their capacities. A new cluster is faste
 so both have a warm-up and a short history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter

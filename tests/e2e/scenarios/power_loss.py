@@ -7,8 +7,6 @@ code must then find an intact directory, a store that covers the truncated part 
 node reported as accepted.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sqlite3

@@ -4,8 +4,6 @@ Each city is a record. The key has its GeoNames ID, and the value has all of its
 scripts.
 """
 
-from __future__ import annotations
-
 import filecmp
 import json
 from pathlib import Path

@@ -3,8 +3,6 @@
 The callers' keys lie between the records, so that each shard has both. `python -m tests.e2e splits` runs the full size.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import signal

@@ -1,7 +1,5 @@
 """Graceful handovers under load: the leader is stopped or asked to transfer leadership, with only a short pause."""
 
-from __future__ import annotations
-
 import re
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """Runs nodes under strace while they acknowledge writes. `kill -9` cannot distinguish synced from cached writes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ The total must never change, acknowledged transfers must be present, failed ones
 `python -m tests.e2e txns` runs the full size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Provides the programs of docs/develop/processes.md to the tests that run them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

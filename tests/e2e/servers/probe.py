@@ -4,8 +4,6 @@ Each process keeps writing the settings that it sees to `reports/PID`. A request
 file `release` exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import logging

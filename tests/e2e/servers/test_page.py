@@ -1,7 +1,5 @@
 """The programs of docs/develop/processes.md, under the real servers, from their start to SIGTERM."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Under each server of docs/develop/processes.md, a new worker has the last valid settings, whatever has happened."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A real headless browser."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Small file systems, on which a test can let a node run out of space."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Calls every RPC with grpcurl, without a .proto file, and checks the responses."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

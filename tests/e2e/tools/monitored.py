@@ -1,7 +1,5 @@
 """Collects every Prometheus query in the dashboard, the rules and the runbook."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A private network namespace, in which the ports that the README uses are always free."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

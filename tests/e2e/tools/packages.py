@@ -1,7 +1,5 @@
 """Builds the project's packages, and installs them into environments that have only their dependencies."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """A real Prometheus with the configuration in deploy/, and its HTTP query API."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A background load that a test must not affect."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

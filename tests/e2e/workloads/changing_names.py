@@ -1,7 +1,5 @@
 """Uses each feature once under names that never return, and leaves no key behind."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Runs loads in separate processes, so that they do not take time from the test's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

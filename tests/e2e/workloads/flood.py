@@ -6,8 +6,6 @@ stream is still waiting for the node to accept the previous frame, the calls cou
 control. Latency is measured from the time at which a frame was due.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

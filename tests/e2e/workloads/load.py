@@ -4,8 +4,6 @@ Each group of 10 callers shares 12 keys, so that calls often conflict but the hi
 is written only once, so a read identifies the write that it observed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

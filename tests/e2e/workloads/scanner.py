@@ -3,8 +3,6 @@
 It prints the number of keys of each scan.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from time import perf_counter

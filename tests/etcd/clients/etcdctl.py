@@ -1,7 +1,5 @@
 """Runs etcdctl against a cluster."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The Python client aetcd works unchanged, through a node that has no replica of the pinned shard."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

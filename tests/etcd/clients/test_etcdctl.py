@@ -1,7 +1,5 @@
 """etcdctl works unchanged, through a node that has no replica of the pinned shard."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 

@@ -1,7 +1,5 @@
 """The messages of etcd.proto have the field numbers, names and types of an installed etcd client."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """etcd's clients save a backup through a node that has no replica of the pinned shard."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

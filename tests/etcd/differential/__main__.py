@@ -1,7 +1,5 @@
 """Compares Ostraka with etcd on more seeds than the test suite: python -m tests.etcd.differential FIRST COUNT."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import ExitStack, closing

@@ -4,8 +4,6 @@ Most are operations without an effect. An implementation can easily give one a r
 where etcd has them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from ostraka_server.wire import etcd_pb2 as pb

@@ -1,7 +1,5 @@
 """Runs a program on two servers, and reduces a program on which they disagree to a minimal reproduction."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import closing
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A minimal gRPC client of etcd's API, which sends requests exactly as they are given."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from queue import SimpleQueue
 from typing import Any

@@ -7,8 +7,6 @@ Three more differences depend on the state of the store, so the runner avoids th
 - etcd confirms the cancellation of a watch that a compaction has already ended. Ostraka ignores it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import product
 

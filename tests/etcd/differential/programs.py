@@ -1,7 +1,5 @@
 """Generates random programs for etcd's API from a seed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Runs the steps of a program on one server, and reports what a client observes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import deepcopy

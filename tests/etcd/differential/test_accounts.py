@@ -1,7 +1,5 @@
 """Random requests to the Auth service, and reads and writes by its users, have the same results as in etcd."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Iterator

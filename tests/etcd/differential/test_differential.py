@@ -1,7 +1,5 @@
 """Random programs get the same responses, events and errors from Ostraka and from etcd."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import closing
 

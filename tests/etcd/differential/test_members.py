@@ -1,7 +1,5 @@
 """Every node of a replicated shard responds as etcd does, also with a raised limit on requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 

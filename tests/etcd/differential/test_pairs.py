@@ -3,8 +3,6 @@
 The nodes have small pools, so that each misbehavior exhausts one of them with little data.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack

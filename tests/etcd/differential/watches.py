@@ -1,7 +1,5 @@
 """Reads a watch stream up to a well-defined point, without depending on time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from ostraka_server.wire import etcd_pb2 as pb

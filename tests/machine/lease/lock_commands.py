@@ -1,7 +1,5 @@
 """Commands that acquire and release locks, and renew leases."""
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import RenewRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest

@@ -1,7 +1,5 @@
 """No step visits all keys of a large lease."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The state machine's leases and locks match a model, across flushes and restarts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

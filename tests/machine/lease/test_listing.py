@@ -1,7 +1,5 @@
 """A page of leases is in order, and its cost does not depend on the number of leases."""
 
-from __future__ import annotations
-
 from itertools import islice
 from random import Random
 

@@ -1,7 +1,5 @@
 """No step visits all locks of a shard."""
 
-from __future__ import annotations
-
 from unittest.mock import PropertyMock, patch
 
 import pytest

@@ -1,7 +1,5 @@
 """The owners of leases: who may create, use, end and see a lease, and how the stamp reaches the state machine."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

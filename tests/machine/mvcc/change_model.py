@@ -1,7 +1,5 @@
 """A shard on a real store, and a model that derives the changes of each write from the request alone."""
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.disk.store import MemoryFactory, Owner, Store
 from ostraka_server.disk.store.layout import Thresholds

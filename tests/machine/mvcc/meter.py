@@ -1,7 +1,5 @@
 """Measures the work that each step of a read does in a store."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ostraka.v1.kv_pb2 import RangeRequest

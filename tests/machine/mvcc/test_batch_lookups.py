@@ -1,7 +1,5 @@
 """The keys of a batch are looked up together, with the same results and errors as one by one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

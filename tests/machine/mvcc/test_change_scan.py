@@ -1,7 +1,5 @@
 """The history of a real store yields exactly the changes that were applied, at a cost that depends on the request."""
 
-from __future__ import annotations
-
 import tracemalloc
 import weakref
 from contextlib import suppress

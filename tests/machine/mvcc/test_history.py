@@ -1,7 +1,5 @@
 """Historical reads match a full copy of every revision, in whichever layer the rows are stored."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st

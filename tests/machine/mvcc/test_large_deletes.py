@@ -1,7 +1,5 @@
 """Deletes that are found and removed in steps, without reading their values."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The machine keeps its unflushed changes and a bounded cache in memory."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

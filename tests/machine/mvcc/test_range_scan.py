@@ -1,7 +1,5 @@
 """The rows and order of a RangeRequest's result, compared with a model that sorts all rows and truncates them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

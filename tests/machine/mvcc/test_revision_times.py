@@ -1,7 +1,5 @@
 """A time maps to a revision that includes no later write, and every write that is at least one second older."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

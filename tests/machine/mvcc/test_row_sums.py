@@ -1,7 +1,5 @@
 """The row sum that a replica computes in SQL is that of its rows, and structured damage does not cancel out in it."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from random import Random
 

@@ -1,7 +1,5 @@
 """The times of a shard's changes give its exact state at every time that they claim to know."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

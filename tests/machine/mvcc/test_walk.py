@@ -1,7 +1,5 @@
 """Each step of a read does a bounded amount of work in either layout, however much the read has to skip."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections import Counter

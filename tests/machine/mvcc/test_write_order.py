@@ -1,7 +1,5 @@
 """The history of a pinned shard has the order of each transaction's writes."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import product
 from random import Random

@@ -1,7 +1,5 @@
 """A shard in which tests stage, commit and resolve cross-shard transactions."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from ostraka.v1.exchange_pb2 import Command

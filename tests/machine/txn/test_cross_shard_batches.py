@@ -1,7 +1,5 @@
 """How a shard stages, commits and resolves a batch of cross-shard transactions (coordination/txn/DESIGN.md)."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """A part in which an operation fails is staged as a read: rule X17 of coordination/txn/DESIGN.md."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import CLAIMED, NO_SUCH_KEY, NO_SUCH_LEASE, NOT_A_COUNTER, NOT_LEADER, OUT_OF_BOUNDS

@@ -1,7 +1,5 @@
 """A transaction's reads pause according to their real work, while its result depends only on the logical state."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import FUTURE_REVISION, TOO_LARGE

@@ -1,7 +1,5 @@
 """How a shard applies its parts of cross-shard transactions: rules X2 to X8 of coordination/txn/DESIGN.md."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1 import common_pb2

@@ -1,7 +1,5 @@
 """Transactions with etcd's semantics: which branch runs, what its operations see, and which revision they get."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 The rule that no key changes twice is checked against every execution path of a transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain, product
 from operator import eq, gt, lt, ne

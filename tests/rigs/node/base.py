@@ -3,8 +3,6 @@
 The subclasses of `Node` differ in what runs the groups. See `stepped.py` and `hosted.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

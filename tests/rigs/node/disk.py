@@ -1,7 +1,5 @@
 """A disk in memory, and runners that need no thread."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from errno import EIO

@@ -1,7 +1,5 @@
 """A node with the real driver, log and stores, on a disk in memory that survives restarts."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from random import Random

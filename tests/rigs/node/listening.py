@@ -1,7 +1,5 @@
 """A real node on the test's event loop, with the real disk and clock, and with ports on the loopback address."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """A hosted node with its status and metrics. The test drives its iterations and its clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from random import Random

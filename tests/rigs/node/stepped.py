@@ -4,8 +4,6 @@
 plays the other replicas. A `Cluster` connects the replicas of several nodes to each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial

@@ -3,8 +3,6 @@
 Messages are really encoded and decoded. The nodes share one dict of keys, because consensus is not under test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Serves a `FakeCluster` over real gRPC on loopback ports, so that a client can borrow real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

@@ -1,7 +1,5 @@
 """A minimal implementation of locks and leases for a `FakeCluster`, which tracks holders and waiters."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Callable

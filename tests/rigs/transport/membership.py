@@ -1,7 +1,5 @@
 """The membership RPCs of a `FakeCluster`, which add, replace and remove nodes one step at a time."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from ostraka._transport import TransportError

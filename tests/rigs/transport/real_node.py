@@ -1,7 +1,5 @@
 """The SDK's transport to a `SteppedNode`, for tests that need the server's real behavior."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from functools import partial

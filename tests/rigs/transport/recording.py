@@ -1,7 +1,5 @@
 """A transport for the RPCs that one node sends to another."""
 
-from __future__ import annotations
-
 from ostraka._transport import Stream, TransportError
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Error

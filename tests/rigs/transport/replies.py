@@ -1,7 +1,5 @@
 """Behaviours and errors with which a test scripts a fake node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ostraka._transport import TransportError

@@ -1,7 +1,5 @@
 """The watches of a `FakeCluster`."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """A runner whose background work takes virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

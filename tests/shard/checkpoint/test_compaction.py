@@ -1,7 +1,5 @@
 """When history is compacted automatically, and which replica proposes the compaction."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

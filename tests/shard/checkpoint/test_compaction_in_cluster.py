@@ -1,7 +1,5 @@
 """Each successive leader compacts the history automatically, and all replicas agree on the compacted revision."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import Compacted

@@ -1,7 +1,5 @@
 """After an upgrade, stores are converted to the indexed layout while the cluster serves and while it fails."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack

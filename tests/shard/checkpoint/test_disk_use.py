@@ -1,7 +1,5 @@
 """An idle node returns the space of deleted, compacted and split-off keys to the file system within a minute."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.gateway.routing import FIRST_GROUP

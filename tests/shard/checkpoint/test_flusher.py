@@ -1,7 +1,5 @@
 """The write-behind flusher: when it writes, what delays it, and how it handles failures."""
 
-from __future__ import annotations
-
 import asyncio
 from queue import SimpleQueue
 

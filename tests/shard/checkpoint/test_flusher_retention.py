@@ -1,7 +1,5 @@
 """How much of a log is retained."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.disk.log import RetainedEntries

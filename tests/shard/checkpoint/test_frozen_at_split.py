@@ -1,7 +1,5 @@
 """After a split, the applier pauses until that state is flushed, and the store keeps it until it is copied."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

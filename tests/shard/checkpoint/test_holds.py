@@ -1,7 +1,5 @@
 """The rules for the lifetime and the number of compaction holds."""
 
-from __future__ import annotations
-
 from ostraka.v1.backup_pb2 import HoldRequest
 from ostraka.v1.common_pb2 import TOO_LARGE
 from ostraka_server.shard.checkpoint.holds import HOLD_MAX_S, HOLD_TTL_S, HOLDS_MAX, Holds

@@ -3,8 +3,6 @@
 After every step, the test requires a reason for all history that has been discarded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from itertools import count

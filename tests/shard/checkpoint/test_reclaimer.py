@@ -1,7 +1,5 @@
 """Compacted history is deleted from the store in batches, and no other work waits for more than one batch."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Ranges that are scanned in one step per iteration: their results under concurrent writes, and their scheduling."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Counts the round trips of gets that overlap, as they do on a shared cluster. Each node has a site of its own."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from statistics import mean

@@ -1,7 +1,5 @@
 """Any replica serves reads, either from its current state or after a read index is confirmed and applied."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import BOUNDED, LINEARIZABLE, SERIALIZABLE, Reason, Strength

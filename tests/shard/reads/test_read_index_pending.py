@@ -1,7 +1,5 @@
 """Linearizable reads are numbered and confirmed in batches, and are served once their read index is applied."""
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.shard.reads.read_index import PendingReads
 from tests.rigs.clocks import ManualClock

@@ -1,7 +1,5 @@
 """Requests for a read index: a follower gives each a unique nonce, and a leader tracks the requesters."""
 
-from __future__ import annotations
-
 from math import inf
 
 from ostraka_server.shard.reads.read_index import (

@@ -1,7 +1,5 @@
 """Reads with each consistency level on complete nodes, one of which is partitioned."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.errors import Status

@@ -1,7 +1,5 @@
 """A follower that serves serializable reads learns of each decision immediately, and no other follower does."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.v1.common_pb2 import SERIALIZABLE

@@ -1,7 +1,5 @@
 """A read waits on a replica that hears its leader, and gives up early on one that does not."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

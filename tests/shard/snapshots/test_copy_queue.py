@@ -1,7 +1,5 @@
 """Learners copy a few snapshots at a time, and share one limit on their rate."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

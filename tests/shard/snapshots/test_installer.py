@@ -1,7 +1,5 @@
 """Replacing a store with a snapshot. The simulated cluster covers the remaining cases."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock
 

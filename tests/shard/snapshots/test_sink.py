@@ -3,8 +3,6 @@
 The simulated cluster covers the remaining cases.
 """
 
-from __future__ import annotations
-
 import asyncio
 from hashlib import sha256
 from logging import WARNING

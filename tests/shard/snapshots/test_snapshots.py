@@ -1,7 +1,5 @@
 """Nodes install a snapshot if their peers have truncated the entries that they lack, or if their store is lost."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """When a replica creates, keeps and drops a snapshot for others. The simulated cluster covers the remaining cases."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext, suppress
 

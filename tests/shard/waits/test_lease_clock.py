@@ -1,7 +1,5 @@
 """A group's time continues from the machine's time on the leader's clock, and is proposed while leases need it."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """A waiter stays in a lock's queue while it has a call in flight, and for a grace period afterwards."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """The change buffers of a node: their shared limit, eviction and searching."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """How one replica serves `changes` requests while its state is split, lost or replaced."""
 
-from __future__ import annotations
-
 from ostraka.v1.common_pb2 import FUTURE_REVISION
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.watch_pb2 import ChangesRequest

@@ -1,7 +1,5 @@
 """The range index finds the same ranges as a linear search."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

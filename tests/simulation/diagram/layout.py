@@ -1,7 +1,5 @@
 """The coordinates of a diagram. Hosts are side by side, time runs downwards, and busy periods are stretched."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from math import log10

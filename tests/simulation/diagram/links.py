@@ -1,7 +1,5 @@
 """Short descriptions of blocked links."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from tests.simulation.recorder import Link

@@ -1,7 +1,5 @@
 """The SVG page: a heading with the command to reproduce the run, the legend, the diagram and the violation."""
 
-from __future__ import annotations
-
 import textwrap
 from pathlib import Path
 from xml.etree.ElementTree import Element

@@ -1,7 +1,5 @@
 """The data of a diagram: the last messages of a run, and the other events of the same period."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Draws the space-time diagram from back to front: hosts are vertical lines, and messages are arrows."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from xml.etree.ElementTree import Element

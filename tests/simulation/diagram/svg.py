@@ -1,7 +1,5 @@
 """Helpers that build SVG elements. The output is well-formed XML for any input text."""
 
-from __future__ import annotations
-
 import re
 from math import hypot
 from xml.etree import ElementTree

@@ -1,7 +1,5 @@
 """Inserts each seeded bug and searches for a seed that detects it. Exits with 1 if a bug is not detected."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

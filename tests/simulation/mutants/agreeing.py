@@ -1,7 +1,5 @@
 """Bugs in how replicas promise, accept and adopt entries, and in how they count votes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from dataclasses import replace

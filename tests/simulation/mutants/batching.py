@@ -1,7 +1,5 @@
 """Bugs in batches of cross-shard transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from unittest.mock import patch
 

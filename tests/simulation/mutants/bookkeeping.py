@@ -1,7 +1,5 @@
 """Bugs in bookkeeping: leaked counters, late responses, and retries that are abandoned too early."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import Any

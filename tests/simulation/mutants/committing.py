@@ -1,7 +1,5 @@
 """Bugs in cross-shard transactions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Bugs that make an increment take effect twice, not at all, or beyond its bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Bugs in the deletion of replicas and in splits on nodes that lack a shard. `deletions.py` exposes each one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from unittest.mock import patch

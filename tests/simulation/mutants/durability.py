@@ -1,7 +1,5 @@
 """Bugs that send a message before the state that it claims is durable."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Searches for a seed that detects a seeded bug."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Bugs in how nodes host moving groups, and in when they are removed. `sealing.py` has those of the protocol."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 from copy import copy
 from dataclasses import replace

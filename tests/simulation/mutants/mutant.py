@@ -1,7 +1,5 @@
 """The description of a seeded bug, and helpers that patch it into the real code in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass

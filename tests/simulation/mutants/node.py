@@ -1,7 +1,5 @@
 """Bugs in the components around consensus: the driver, the log, the store and the handshake."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Bugs in the work queue."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

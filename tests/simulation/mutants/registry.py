@@ -4,8 +4,6 @@ Real systems have had each of these bugs. If an assertion in the code would catc
 too, so that an external checker has to detect the bug.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

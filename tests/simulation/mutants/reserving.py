@@ -1,7 +1,5 @@
 """Bugs in reservations, with which transactions take turns at contended keys."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Bugs in exactly-once writes: in the SDK's retries, and in the state machine's deduplication."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch

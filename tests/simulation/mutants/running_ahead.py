@@ -1,7 +1,5 @@
 """Bugs in running ahead of a late log: at least one for each rule in `driver/DESIGN.md`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any

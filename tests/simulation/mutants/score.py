@@ -1,7 +1,5 @@
 """The result of searching for a seed that detects a seeded bug, and the report of such results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from time import perf_counter

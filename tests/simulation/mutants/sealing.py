@@ -1,7 +1,5 @@
 """Bugs in how an epoch ends and the next one begins. The numbers are those of the invariants in `paxos/DESIGN.md`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Bugs in serving and balancing reads."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import patch
 

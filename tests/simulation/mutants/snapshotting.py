@@ -1,7 +1,5 @@
 """Bugs in the snapshots of several shards."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 from unittest.mock import patch

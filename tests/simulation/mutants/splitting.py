@@ -1,7 +1,5 @@
 """Bugs in splitting shards and in routing requests to them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Every seeded bug still applies to the code. `make mutants` searches for the seeds that detect them."""
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 from dataclasses import replace

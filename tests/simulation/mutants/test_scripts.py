@@ -1,7 +1,5 @@
 """The scripted runs violate no invariant, and the same runs expose their seeded bugs."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.mutants.hunt import hunt

@@ -1,7 +1,5 @@
 """Bugs in the upkeep of a store's indexed layout."""
 
-from __future__ import annotations
-
 import sqlite3
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Bugs in the validation of a transaction function's reads, which a replaced leader may have served."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Bugs that use a replica before its store has been verified."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from ostraka_server.paxos import Replica

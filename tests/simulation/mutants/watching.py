@@ -1,7 +1,5 @@
 """Bugs in the path of watches, from the history of a shard to the SDK."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import deepcopy
 from typing import Any

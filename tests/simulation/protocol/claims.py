@@ -1,7 +1,5 @@
 """Checks the rules of `Ready`: a message may claim only what is durable on its sender."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A complete run of the protocol tier: it injects the faults, heals them, and then checks liveness."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.simulation.nemesis import Nemesis

@@ -3,8 +3,6 @@
 A record is present, absent, or has a damaged entry. The tests of the log cover torn records and flipped bits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum

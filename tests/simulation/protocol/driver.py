@@ -5,8 +5,6 @@ message from the replica to itself and the end of a sync are ordinary events, so
 them. Once a sync is late, the decided entries of the queued iterations are applied without it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection
 from enum import Enum

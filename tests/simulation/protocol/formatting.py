@@ -1,7 +1,5 @@
 """Formats messages for the trace like `str`, but about three times faster for the most frequent types."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any

@@ -1,7 +1,5 @@
 """The machine of a replica: its disk, its clock, and its successive incarnations."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.simulation.clock import Clock

@@ -1,7 +1,5 @@
 """The injectors for the timed faults of the protocol tier."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import pairwise

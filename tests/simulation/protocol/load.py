@@ -3,8 +3,6 @@
 They call any replica that claims to lead, including deposed leaders, and occasionally a random replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from tests.simulation.protocol.driver import Life

@@ -1,7 +1,5 @@
 """The state machine of the protocol tier, which is a hash chain and a configuration, and the messages around it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ostraka_server.epochs import FIRST_EPOCH, Configuration, next_configuration

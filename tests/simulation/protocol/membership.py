@@ -5,8 +5,6 @@ data only within those limits. A removed host is the exception: it disappears as
 entry, which is the only condition that the product checks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """The plan of a seed in the protocol tier: a group, its limits and its faults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

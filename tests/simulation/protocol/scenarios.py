@@ -1,7 +1,5 @@
 """Scripted runs of the protocol tier, for situations that its random plans rarely reach."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Tests that the protocol keeps its invariants under seeded faults, and that every fault class fires."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.protocol.tier import ProtocolTier

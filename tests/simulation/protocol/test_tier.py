@@ -1,7 +1,5 @@
 """Tests that a seed determines its plan, and that a run reports errors instead of raising them."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.paxos.replica import Replica

@@ -1,7 +1,5 @@
 """The protocol tier, which is fast because it runs only the replicas of one group."""
 
-from __future__ import annotations
-
 from tests.simulation.faults import Fault
 from tests.simulation.protocol import plan as protocol_plan
 from tests.simulation.protocol.cluster import Cluster

@@ -1,7 +1,5 @@
 """The observer of a run. It passes the records and messages of replicas to the checkers and counters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ostraka_server.epochs import SEAL_TAG

@@ -1,7 +1,5 @@
 """The state that all replicas of a run share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A local copy of a key range, which a watch keeps up to date. `_aio/cache/DESIGN.md` lists the invariants."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import weakref

@@ -1,7 +1,5 @@
 """Remembers why access control rejects a cache, and decides when that no longer applies. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

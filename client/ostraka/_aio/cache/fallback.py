@@ -3,8 +3,6 @@
 The threads log nothing, because a logging handler's lock is unreliable on such a thread under gevent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

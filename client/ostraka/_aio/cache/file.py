@@ -1,7 +1,5 @@
 """Reads and replaces a fallback file, which many processes can share. These calls block their thread."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

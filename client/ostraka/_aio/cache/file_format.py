@@ -8,8 +8,6 @@ The first line and the header's `format` are the same in every format. Keys in t
 The members `absent` and `kept` are optional, because release 0.9 neither writes nor reads them.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from dataclasses import dataclass

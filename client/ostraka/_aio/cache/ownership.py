@@ -10,8 +10,6 @@ A server's master process often runs as root, and its workers as the user who ow
 On Windows, the directory's access control list protects the files instead.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

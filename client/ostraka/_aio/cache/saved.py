@@ -1,7 +1,5 @@
 """The state that a fallback file holds, and the rule that combines two such states. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Protocol

@@ -4,8 +4,6 @@ The shards' events arrive in any order. They are therefore held back until the c
 snapshot and has received every event up to it. A range in one shard usually needs none of this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import Final

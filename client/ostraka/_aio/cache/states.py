@@ -4,8 +4,6 @@ A copy has two states, because different threads change them. Only its event loo
 thread, a fork or the test kit can end its `Service`.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 

@@ -1,7 +1,5 @@
 """The client methods that list one level of keys, and the versions of a key."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Sequence
 

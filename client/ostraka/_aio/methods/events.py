@@ -1,7 +1,5 @@
 """The client method that reads the cluster's event log."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from ostraka._core.calls.tracing import traced

@@ -1,7 +1,5 @@
 """The client methods that create leases, locks and elections."""
 
-from __future__ import annotations
-
 from ostraka._aio.locks.election import Election
 from ostraka._aio.locks.lock import Lock
 from ostraka._core.leases.lease import DEFAULT_TTL_S, Lease, Lost

@@ -1,7 +1,5 @@
 """The view of a client through which its transactions, queues and recipes read and write."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

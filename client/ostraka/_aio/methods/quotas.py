@@ -1,7 +1,5 @@
 """The client methods that set and list storage quotas."""
 
-from __future__ import annotations
-
 from ostraka._core.calls.tracing import traced
 from ostraka._core.state.base import BaseClient
 from ostraka._protocol.codec import Bytes, Duration, as_bytes

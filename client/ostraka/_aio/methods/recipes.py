@@ -1,7 +1,5 @@
 """The methods of the asyncio client that create semaphores, read-write locks, barriers, queues and registrations."""
 
-from __future__ import annotations
-
 from ostraka._aio.queue import Queue
 from ostraka._aio.recipes.barrier import Barrier
 from ostraka._aio.recipes.registration import Registration

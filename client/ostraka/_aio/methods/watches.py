@@ -1,7 +1,5 @@
 """The methods of the asyncio client that create watches, subscriptions and caches."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ The transaction's writes and its acknowledgements are one request, which compare
 fails, the request reads the claims, so that a lost claim is not retried as a conflict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any

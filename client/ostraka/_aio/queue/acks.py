@@ -12,8 +12,6 @@ no longer acknowledges that job automatically, because such an acknowledgement w
     failure          `abandon`                 released as a failed attempt   released by its worker or block
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

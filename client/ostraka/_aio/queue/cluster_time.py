@@ -1,7 +1,5 @@
 """Reads the cluster's time, by which jobs are delayed. No function here uses the wall clock of this process."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -5,8 +5,6 @@ compares of all its members are true, and none of them is rejected. Otherwise it
 alone, so that one member never fails the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

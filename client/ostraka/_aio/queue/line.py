@@ -1,7 +1,5 @@
 """The callers that are waiting for the jobs of one queue, and the task that serves them in rounds."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Converts between the objects of a work queue and the messages of `ostraka.v1.Queue`, for clients and for nodes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

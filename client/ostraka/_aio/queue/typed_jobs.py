@@ -1,7 +1,5 @@
 """The parts of a typed queue that do no I/O: the properties of a job, and the rules for jobs that are invalid."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ The default executor is not replaced, because the loop belongs to the applicatio
 The wrapper also sees explicit executors, such as that of Django's `sync_to_async`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import queue

@@ -6,8 +6,6 @@ named by its ticket and ends with its lease, and watches only the nearest marker
 Markers only decide when a contender begins to follow the line. A missing one makes a successor do so earlier.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from ostraka._aio.recipes.line import Line, Place

@@ -1,7 +1,5 @@
 """A reusable barrier for asyncio."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final

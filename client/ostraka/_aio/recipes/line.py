@@ -4,8 +4,6 @@ A *contender* is a caller that holds the recipe or waits for it. It has one key 
 lease of a lock with the same name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import AsyncIterator, Callable, Collection, Iterator

@@ -1,7 +1,5 @@
 """A lock whose holders are admitted from a line: a semaphore, or one side of a read-write lock."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Collection, Mapping
 from typing import Any

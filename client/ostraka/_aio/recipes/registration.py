@@ -1,7 +1,5 @@
 """A key that exists while its process runs, and that returns after any fault. DESIGN.md lists the invariants."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """A fair counting semaphore for asyncio."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

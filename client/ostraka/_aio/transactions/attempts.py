@@ -1,7 +1,5 @@
 """Runs a transaction function again after each conflict. `transaction.py` explains how one run works."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The bounds of a transaction function's increments, which remain when the writes of their key are combined."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from operator import index
 

@@ -4,8 +4,6 @@ An *unconfirmed* read is served by a leader that has not checked that it still l
 be outdated. The section "Transaction functions" in DESIGN.md has the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Protocol

@@ -12,8 +12,6 @@ cannot conflict. Combining keeps the strictest bound on each side, as the increm
     delete          increment     a put of the amount, because a missing counter is 0
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Iterator

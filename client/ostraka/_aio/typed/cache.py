@@ -1,7 +1,5 @@
 """The methods for reading a typed cache, which are the same for asyncio and for threads."""
 
-from __future__ import annotations
-
 from collections.abc import Container, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any, overload
 

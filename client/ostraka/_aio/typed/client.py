@@ -1,11 +1,9 @@
 """The typed client for asyncio. `ostraka._blocking.generated.typed` is its counterpart for threads."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
 from types import EllipsisType, TracebackType
-from typing import TYPE_CHECKING, Any, Self, Unpack, overload
+from typing import Any, Self, TypeForm, Unpack, overload
 
 from ostraka._aio.cache.cache import Cache
 from ostraka._aio.queue import Job
@@ -39,9 +37,6 @@ from ostraka._protocol.position import Position
 from ostraka._protocol.values import DeleteResult, KeyValue, PutResult
 from ostraka._util.call_forms import rejects_lone_bound, rejects_positional_prefix, rejects_second_key
 from ostraka._util.public import public
-
-if TYPE_CHECKING:
-    from typing import TypeForm
 
 
 class TypedFactory:

@@ -10,8 +10,6 @@ Rule 3. In a first load, the fallback file supplies that state if it has a later
 Rule 4. No reader can change the decoded value, because each gets a copy of its mutable parts.
 """
 
-from __future__ import annotations
-
 import _thread
 import logging
 from collections.abc import Callable

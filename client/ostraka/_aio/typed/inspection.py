@@ -1,7 +1,5 @@
 """Gives the command line and the test kit access to the codec of an application's typed queue."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ostraka._aio.typed.codec import Codec

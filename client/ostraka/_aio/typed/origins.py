@@ -1,7 +1,5 @@
 """Remembers what a read-modify-write has read, so that its writes keep the members that their type does not declare."""
 
-from __future__ import annotations
-
 import weakref
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """The typed queue for asyncio. `ostraka._blocking.generated.typed_queue` is its counterpart for threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from functools import partial
 from types import TracebackType

@@ -1,7 +1,5 @@
 """The part of a typed client that does no I/O: it translates keys and values, and wraps results."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import EllipsisType

@@ -6,8 +6,6 @@ Rule 2. In another cluster, every key differs. The missing keys are reported as 
 be a finished restore, because any other may be empty only because it awaits one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ostraka._protocol.feed.cursor import Cursor

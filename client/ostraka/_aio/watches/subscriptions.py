@@ -10,8 +10,6 @@ Rule 5. The source resumes from its position. Without a usable one, it reads the
 state under rule 2, and the keys that differ under rule 3, followed by the deletes that the function has missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final

@@ -1,7 +1,5 @@
 """The private building blocks of watches: their description, their shared start, and their automatic closing."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The `version` and `completion` commands."""
 
-from __future__ import annotations
-
 import click
 
 from ostraka._cli.output.console import write

@@ -1,7 +1,5 @@
 """The commands that find keys and their versions: `ls` and `history`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

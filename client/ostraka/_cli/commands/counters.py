@@ -1,7 +1,5 @@
 """The `increment` command, which adds to a counter atomically."""
 
-from __future__ import annotations
-
 import os
 
 import click

@@ -5,8 +5,6 @@ The command has two modes. Normally it locks the data directory, and supervises 
 admitted to the cluster, which the command then does as an ordinary client, unless --pending is given.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The `docs` command, which shows and searches the manual."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

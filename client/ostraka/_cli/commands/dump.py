@@ -1,7 +1,5 @@
 """The `dump` command, which exports keys and values in the format that `load` reads."""
 
-from __future__ import annotations
-
 import math
 import os
 import stat

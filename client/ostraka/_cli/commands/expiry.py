@@ -1,7 +1,5 @@
 """The `expire` and `ttl` commands, which change and show when a key expires."""
 
-from __future__ import annotations
-
 import math
 import os
 

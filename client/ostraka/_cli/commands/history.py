@@ -1,7 +1,5 @@
 """The commands for past versions of keys: `position` names a point in time, and `compact` discards old versions."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import TYPE_CHECKING
 

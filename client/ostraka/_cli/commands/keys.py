@@ -1,7 +1,5 @@
 """The commands that read and write keys: `put`, `get`, `range` and `del`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The `lease` commands, which grant, renew, revoke and list leases."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -8,8 +8,6 @@ Both kinds of input become an iterator of records, which `store_records` sends t
 Before any put, the load may raise the *token floor*, which all later fencing tokens of the cluster exceed.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """The commands for locks and elections: `lock`, `elect`, `semaphore`, `locks`, `lock-info` and `unlock`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """The `queue` commands, which add, run, count, list, retry and delete the jobs of work queues."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict

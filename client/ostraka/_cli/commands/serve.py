@@ -1,7 +1,5 @@
 """The `serve` command, which runs one node. Its options are the settings declared in `ostraka_server.config`."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

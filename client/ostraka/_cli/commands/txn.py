@@ -1,7 +1,5 @@
 """The `txn` command, which reads a conditional transaction from text and runs it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, BinaryIO
 
 import click

@@ -1,7 +1,5 @@
 """The `watch` command, which prints the changes to keys or runs a command for each of them."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import sys

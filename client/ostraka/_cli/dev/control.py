@@ -4,8 +4,6 @@ A request is one short line, which the kernel writes atomically. There is no res
 Unlike a signal to the process ID in cluster.json, a pipe cannot reach an unrelated process.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

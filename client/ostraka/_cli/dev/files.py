@@ -1,7 +1,5 @@
 """Keeps the files of a development cluster consistent with its current nodes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Starts a node with an empty data directory in a running development cluster, and waits until it is pending."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

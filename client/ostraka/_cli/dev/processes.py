@@ -5,8 +5,6 @@ one of `control.py`. This needs no polling, and no signal can be lost between a 
 only calls that both Linux and macOS have.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

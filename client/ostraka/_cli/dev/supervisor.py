@@ -11,8 +11,6 @@ Rules:
 6. A child that has exited because it was removed from the cluster is forgotten, and the others keep running.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 from collections.abc import Iterable

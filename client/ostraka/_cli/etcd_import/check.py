@@ -4,8 +4,6 @@ It applies the import's own tests to the shard, the leases and the sizes, but co
 with the first. It does not judge free disk space, but reports the size of the data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import ceil

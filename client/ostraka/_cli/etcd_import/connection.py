@@ -1,7 +1,5 @@
 """Calls an etcd cluster, with failover between its members and a login that is renewed when its token expires."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing

@@ -3,8 +3,6 @@
 During an import, the shard is *closed*: it rejects all requests except the steps that carry its current run id.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, closing, contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Checks the sizes of etcd's keys and values against the limits of the cluster that is to store them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from ostraka._cli.etcd_import.connection import SourceError

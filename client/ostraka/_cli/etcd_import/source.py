@@ -1,7 +1,5 @@
 """Reads the keys and leases that etcd had at one revision, and checks that no program has written since."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Reads records from CSV files, as exported by spreadsheets. A header row names the `key` and `value` columns."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reads an input file or a pipe incrementally, and looks ahead in it to detect its format."""
 
-from __future__ import annotations
-
 import io
 import select
 from collections.abc import Iterable, Iterator

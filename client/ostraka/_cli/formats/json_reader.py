@@ -4,8 +4,6 @@ Each value is decoded by the standard library as soon as it has been read comple
 because it does not report line numbers and does not limit the length of a string.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The input formats of `load`: Ostraka's JSON, CSV, and the exports of etcd and Consul."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Generator, Iterator

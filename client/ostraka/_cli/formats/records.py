@@ -7,8 +7,6 @@ one canonical line, and `load` followed by `dump` reproduces a sorted file of su
 The record of a key that expires also has the field `ttl_ms`, which is the time that it has left, or "unknown".
 """
 
-from __future__ import annotations
-
 import base64
 import json
 

@@ -1,7 +1,5 @@
 """Formats users, roles, grants and tokens. Names are escaped, so that they stay plain text on a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ostraka._cli.formats.records import text_fields

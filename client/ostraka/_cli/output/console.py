@@ -1,7 +1,5 @@
 """Writes the output of commands: raw bytes, JSON, and text that is safe to display on any terminal."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Formats the events of a watch as lines of text or JSON."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Opens output files. A regular file is replaced atomically; a pipe or device is written to directly."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Formats keys, values and their metadata as tables and as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Shows Markdown on a terminal. This module imports rich, which is slow, so import it only when it is needed."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

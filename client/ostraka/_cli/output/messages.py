@@ -1,7 +1,5 @@
 """Converts the protobuf messages of the API to JSON."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Sequence
 from typing import Any

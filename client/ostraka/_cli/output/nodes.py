@@ -4,8 +4,6 @@ A *group* is a shard or the system group, and a *move* changes the voters of one
 `change` is the response with which the change began, and `report` is the current state of the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from ostraka._cli.output.messages import as_json

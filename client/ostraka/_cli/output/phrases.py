@@ -1,7 +1,5 @@
 """Formats counts, durations, sizes and times for messages and tables."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from ostraka._util.phrases import counted, duration, numbers

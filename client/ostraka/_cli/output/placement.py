@@ -1,7 +1,5 @@
 """Describes where the shards are stored, as a summary and as a map with one row for each node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 

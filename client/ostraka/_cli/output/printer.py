@@ -1,7 +1,5 @@
 """The parts of a command's text report, and the function that prints them. Commands call `Session.print`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Writes to standard output for a command that runs indefinitely, and whose reader may be slow or may exit."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -3,8 +3,6 @@
 rich only measures and cuts the cells. Its `Table` would crop the columns that do not fit, and is much slower.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect
 from collections.abc import Iterator, Sequence

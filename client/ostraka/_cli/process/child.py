@@ -3,8 +3,6 @@
 The command stays in the caller's process group and session, so it can use the terminal like any other program.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

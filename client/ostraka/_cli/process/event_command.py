@@ -5,8 +5,6 @@ a pipe, so the command may read any part of the value, or none of it. It runs wi
 because starting one for each event would cost far more than most commands do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -11,8 +11,6 @@ Invariants:
 SIGSTOP and SIGKILL cannot be caught. On Linux, `subreaper.py` enforces the expiry after either.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

@@ -4,8 +4,6 @@ On Linux the signals are blocked and read with sigwaitinfo(2). That leaves their
 and it reveals whether the terminal sent a signal. Other platforms, and `watch`, use ordinary signal handlers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

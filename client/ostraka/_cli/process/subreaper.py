@@ -17,8 +17,6 @@ The supervisor reports to its parent on a pipe, one line for each event:
 This module and its imports must not need any third-party package, because it runs without site-packages.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,7 +1,5 @@
 """Finds and signals the descendants of a process, using /proc on Linux and `ps` on other POSIX systems."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The two places that hold backups: a local directory, and a directory of an rclone remote."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """The names of scheduled backups, and the rules that select the ones to keep. This module does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The steps of one run: lock the directory, store the new backup, and delete the expired ones."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Parses one compare of a transaction, such as `value("a") = "1"`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from operator import eq, gt, lt, ne

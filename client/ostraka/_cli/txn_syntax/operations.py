@@ -1,7 +1,5 @@
 """Parses one operation of a transaction, such as `put a 1`. The syntax follows the command of the same name."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple

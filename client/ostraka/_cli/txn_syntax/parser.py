@@ -7,8 +7,6 @@ Rules:
    one extra empty line or comment would invert the meaning of the transaction.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Any, Final

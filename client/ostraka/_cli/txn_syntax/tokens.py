@@ -1,7 +1,5 @@
 """Splits the lines of a transaction into tokens."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ A *round* has the recorded requests on one set of keys, which the process `READE
 run, such as too few successful operations, and "passed" if there is none.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The faults that `ostraka verify --dev` injects into its throwaway cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import cycle
 from typing import Final

@@ -4,8 +4,6 @@ The file is in JSON Lines. Each round is one line, followed by its operations on
 `ostraka.checking.dump_operations`. The last line has what the rounds cannot show, such as why the run was abandoned.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """The result of a run in words. The terminal, the JSON output and the HTML report show the same summary."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Measures the latency, errors and pauses of a run of any length in a fixed amount of memory."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Iterator

@@ -17,8 +17,6 @@ The run's duration is measured in *elapsed* time. The deadlines for the cluster 
 the time in which this process was suspended or checking.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ A *register* is a key that is put, deleted and read on its own. An *account* is 
 A *counter* is a key that is only put, so that its version shows which of its writes a snapshot has.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -3,8 +3,6 @@
 This module does not import the SDK's clients, because the application may patch the standard library first.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """Gives the command and the application the same cluster and credentials, through the environment."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

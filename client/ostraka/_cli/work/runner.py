@@ -1,7 +1,5 @@
 """Calls `Queue.run` as a script of the application would."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os

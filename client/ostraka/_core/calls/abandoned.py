@@ -5,8 +5,6 @@ write reports this while a lower number is still in flight, and neither does a w
 after a split. The next write to the same key therefore checks these records first.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

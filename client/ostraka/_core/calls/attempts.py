@@ -4,8 +4,6 @@ An attempt returns a successful response or raises TransportError, and `caller.p
 waits, `failover.py` may abandon it, and `hedging.py` may complete a read with the reply of a second node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable

@@ -6,8 +6,6 @@
 4. Windows grow if the cluster is distant (`_protocol/pacing.py`). They never overlap, so the last value of a key wins.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

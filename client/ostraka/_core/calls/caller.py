@@ -15,8 +15,6 @@ it as `sent`, and only waits for its response:
 A key write that may have been applied is never resent here, because only `writer.py` can do that safely.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

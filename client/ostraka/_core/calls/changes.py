@@ -16,8 +16,6 @@ A change waits only for its own moves. Balancing or a blocked repair elsewhere m
 A wait that ends early always raises ChangeIncomplete, because other errors would claim that nothing was changed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """Converts the conditions of a single put or delete to a transaction's compares, and its failure to a result."""
 
-from __future__ import annotations
-
 from types import EllipsisType
 
 from ostraka._protocol.codec import Bytes

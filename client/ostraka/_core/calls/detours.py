@@ -12,8 +12,6 @@ Every node forwards what it cannot serve, so a call can take a *detour* through 
    registered twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -10,8 +10,6 @@ gets the reply without suspending, or suspends once and continues as a task of t
    `DirectCall.finish` disposes of them on the loop.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Final

@@ -6,8 +6,6 @@ It also probes ejected nodes to find out whether they have recovered, but only w
 Errors trigger no refresh and no probe while the whole cluster is slow or down (`suspension.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import weakref

@@ -22,8 +22,6 @@ The query is `Cluster.Shards`, which every release implements. Keepalive pings c
 to detect a frozen node, and miss a node that is cut off from the others.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable

@@ -10,8 +10,6 @@
    any other failure, the read is soon hedged again, possibly at the same node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 One response of one shard is already a snapshot. In any other case, the keys are read at the position of a snapshot.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace

@@ -6,8 +6,6 @@
 3. No label contains a key or a message, so the number of series is bounded.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """Connects the pacer of a bulk transfer to a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from ostraka._core.calls.caller import ClusterCaller

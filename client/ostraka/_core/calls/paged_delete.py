@@ -6,8 +6,6 @@
 3. The limit of a delete depends on the length of the keys. A page that exceeds it is halved until it fits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

@@ -12,8 +12,6 @@ answers pings itself, and may send a unary query to another node. Only a read on
 6. While the whole cluster is slow or down (`suspension.py`), no check begins, and no stream is replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

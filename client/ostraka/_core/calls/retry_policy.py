@@ -4,8 +4,6 @@ The router classifies each error, and proposes a pause or an exception. This mod
 whole: its deadline and its earlier failures. It also starts the health checks that a failure calls for.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

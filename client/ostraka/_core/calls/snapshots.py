@@ -4,8 +4,6 @@ The client compares the ids itself, because Exchange neither checks the id of a 
 after the response, because a client may not know its cluster before that, and can move to another one during the call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Collection, Sequence
 
 from ostraka._core.calls.caller import ClusterCaller

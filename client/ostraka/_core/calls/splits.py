@@ -1,7 +1,5 @@
 """Waits for requests that split a shard, which takes as long as the copy of the new shard's keys."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

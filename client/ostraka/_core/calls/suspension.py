@@ -14,8 +14,6 @@ Calls, their retries, keepalive pings and the periodic refresh are never suspend
 4. Nothing is suspended behind a shared address, because a new connection to it may reach a better node.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

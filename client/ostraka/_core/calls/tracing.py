@@ -10,8 +10,6 @@
    their reads and commits do count.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 import os

@@ -10,8 +10,6 @@ Rule 3. A watch that has started is retried for as long as the client is open. A
 Rule 4. A watch ends if the client moves to another cluster, whose revisions are unrelated to the watch's position.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

@@ -27,8 +27,6 @@ Rules for writes:
    otherwise reject it before its session could report the outcome of the earlier attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Acquires a lock in the cluster, and retries until a deadline without leaving an owner behind."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from abc import ABC, abstractmethod

@@ -3,8 +3,6 @@
 The SDK remembers the copies of the leases that it holds, so it does not have to search all shards for them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial

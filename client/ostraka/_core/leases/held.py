@@ -4,8 +4,6 @@ A lease has a *copy* in each shard that contains its keys, and each copy expires
 the lease's first shard, and stands for the whole lease. The others are *secondary*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

@@ -24,8 +24,6 @@ copies. A copy is *confirmed* once it is known to exist, and *presumed* while it
 9. A lease that a response reports as pending stays due. It does not delay the leases that are renewed with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import weakref

@@ -1,7 +1,5 @@
 """Identifies the owners of locks: asyncio tasks, and the threads or greenlets on whose behalf tasks run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from typing import Final

@@ -7,8 +7,6 @@ A new TTL may be shorter than the old one, and can take effect at any time after
 response arrives, which *settles* it. If its request was abandoned, the response to a later write settles it instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """The time limit of a wait for a lock or a leader, and its cancellation from another thread."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 An endpoint is written as "host:port", with an IPv6 address in brackets.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -11,8 +11,6 @@ If a better cause replaces a failure to connect, the exception is also a `Connec
 Only reads, and writes that were definitely not applied, get this far.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ostraka import errors

@@ -18,8 +18,6 @@ This module does no I/O. `now` is always the time on the client's clock, in seco
 7. An address is shared unless exactly one member advertises it. A new connection to it may reach another node.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -7,8 +7,6 @@ The threads of a blocking client pick endpoints and record their reads concurren
 is therefore copied before it is iterated or indexed.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Records the clients of a process, so that the test kit can redirect them, and `ostraka work` can close them."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

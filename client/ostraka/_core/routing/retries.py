@@ -4,8 +4,6 @@ A call is retried until its deadline. If retries exceed a fraction of all calls,
 problem worse, so the backoff gets longer. No call is abandoned early, because calls must survive an election.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ostraka._util.waiting import Backoff

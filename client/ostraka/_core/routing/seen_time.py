@@ -1,7 +1,5 @@
 """The highest logical time that a client has seen, which keeps its writes in order in every snapshot."""
 
-from __future__ import annotations
-
 
 class SeenTime:
     """The highest `ResponseHeader.time` of one client's responses. All its event loops and threads share it.

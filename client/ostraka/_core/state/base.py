@@ -1,7 +1,5 @@
 """The base class of the parts of the asyncio client, and the only way for other packages to reach a client's core."""
 
-from __future__ import annotations
-
 from asyncio import _get_running_loop
 from functools import partial
 from typing import TYPE_CHECKING, Protocol

@@ -1,7 +1,5 @@
 """The state of a client, which all its methods share, and the calls that they are built from."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

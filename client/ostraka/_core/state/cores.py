@@ -15,8 +15,6 @@ Forwarding all calls to one background loop would keep the connections open. How
 for each call, and would separate locks, callbacks and cancellation from the caller's task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Coroutine, Iterator

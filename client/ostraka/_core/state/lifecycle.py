@@ -13,8 +13,6 @@ Rule 4. `stop` sends no request and waits for nothing, so it works during an out
 Rule 5. The task stays in the process that has started it. `stop` in a forked process does not affect the parent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import weakref

@@ -5,8 +5,6 @@ has cancelled the remaining tasks, so the `finally` clause of a generator can se
 would be cancelled with the application's tasks, which may still need the client to release their locks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import weakref

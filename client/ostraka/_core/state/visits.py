@@ -1,7 +1,5 @@
 """Moves a client to another cluster for a limited time. The test kit redirects an application's clients with this."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import weakref

@@ -1,7 +1,5 @@
 """Turns the steps of a list into an iterator, for asyncio and for threads."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Lists the keys and folders directly under a prefix. A folder is the part of a key up to its next delimiter."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Final, NamedTuple

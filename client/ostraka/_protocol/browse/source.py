@@ -1,7 +1,5 @@
 """The interface through which a list reads the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -5,8 +5,6 @@ version, however old it is. Once two versions have shown how often the key is wr
 which are growing intervals of revisions. Where the key did not exist, growing intervals are searched for its delete.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Final, Literal, NamedTuple
 

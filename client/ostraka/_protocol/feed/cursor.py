@@ -1,7 +1,5 @@
 """The progress of a watch: one revision for each part of its key range. This module does no I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise

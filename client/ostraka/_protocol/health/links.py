@@ -1,7 +1,5 @@
 """Lists the links between the nodes, for `ostraka status --links` and the status page."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

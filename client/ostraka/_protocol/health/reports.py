@@ -1,7 +1,5 @@
 """Interprets the responses to the Status and Nodes RPCs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

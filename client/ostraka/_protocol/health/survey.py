@@ -11,8 +11,6 @@ A replacement can take the name of a node that still votes, which has then *lost
 the two by their ids, but the status under that name is the replacement's.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, field

@@ -20,8 +20,6 @@ Rules:
 7. A node that is cut off from a majority is no witness for the state of the other nodes' replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Parses addresses such as `db1:7401` and `[::1]:7401`, their URL forms, and lists of addresses."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

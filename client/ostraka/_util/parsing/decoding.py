@@ -1,7 +1,5 @@
 """Turns the bytes of a file that a user has saved into text. Every reader of such a file uses this module."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import webencodings

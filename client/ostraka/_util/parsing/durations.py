@@ -1,7 +1,5 @@
 """Parses durations such as `500ms`, `5s`, `10 min` and `1h30m`, and bare numbers."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from typing import Final

@@ -1,7 +1,5 @@
 """Parses integers such as `1_000_000` and sizes such as `64MiB`."""
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from typing import Final

@@ -5,8 +5,6 @@ a path literally would create a directory named `~` in the working directory. Ho
 contains data, the literal path is used, so that the data is still found.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

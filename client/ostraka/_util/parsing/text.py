@@ -1,7 +1,5 @@
 """Handles the quotes and invisible characters that editors and environment files add to text."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parses booleans and values from a fixed set of choices, such as `true` and `INFO`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

@@ -6,8 +6,6 @@ Example:
     assert result.ok, str(result)
 """
 
-from __future__ import annotations
-
 from ostraka.checking.transactions._anomaly import Anomaly, Order, Phenomenon
 from ostraka.checking.transactions._check import Result, check_lists, check_registers
 from ostraka.checking.transactions._transaction import Append, ReadList, ReadValue, Step, Transaction, Write

@@ -5,8 +5,6 @@ variants of G2 are dependency cycles, classified by the kinds of their edges. Th
 reads, without a cycle.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

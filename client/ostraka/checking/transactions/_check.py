@@ -7,8 +7,6 @@ A failed transaction has no place in the order. If a transaction returns an erro
 successful, with the reads that the error implies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

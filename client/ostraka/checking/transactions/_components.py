@@ -1,7 +1,5 @@
 """Finds strongly connected components with an iterative form of Tarjan's algorithm (1972)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

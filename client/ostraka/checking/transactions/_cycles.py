@@ -1,7 +1,5 @@
 """Finds the shortest cycles in the dependency graph of transactions, and names the isolation anomaly of each."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple

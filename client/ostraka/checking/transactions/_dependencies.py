@@ -1,7 +1,5 @@
 """Builds the graph of which transactions must precede which, from their data, their clients and real time."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import pairwise

@@ -3,8 +3,6 @@
 The graph also has auxiliary nodes, which are not transactions and serve only to reduce the number of edges.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # Each edge kind is one bit. If an edge has several kinds, the lowest bit is the simplest to explain.

@@ -3,8 +3,6 @@
 A read of a list reveals all earlier versions, so the longest read of a key gives the key's whole order.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Explains each edge of a dependency cycle in words."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Infers the order of the writes to each single-value key from their revisions, for the serializability check."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The input of the serializability checks: recorded transactions, each a sequence of reads and writes (steps)."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 

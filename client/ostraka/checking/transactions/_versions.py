@@ -1,7 +1,5 @@
 """The version history that the serializability check infers for each key: who wrote and read each version."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ That order is the witness: replaying it through a model must explain every resul
     assert violation is None, str(violation)
 """
 
-from __future__ import annotations
-
 from ostraka.checking.witness._check import Decided, check_witness
 from ostraka.checking.witness._keyspace import Keyspace
 from ostraka.checking.witness._model import Model

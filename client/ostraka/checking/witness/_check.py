@@ -22,8 +22,6 @@ The test that supplies the order has these duties:
   nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The model of one shard: keys, revisions, ranges and transactions, as `ostraka.v1.KV` specifies them."""
 
-from __future__ import annotations
-
 import operator
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The interface of a model through which `check_witness` replays the commands that a store applied."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from ostraka._util.public import public

@@ -1,7 +1,5 @@
 """Records client calls with arbitrary request and result types, as input for `check_witness`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

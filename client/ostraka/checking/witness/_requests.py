@@ -1,7 +1,5 @@
 """The requests and results of the `Keyspace` model. They mirror `ostraka.v1.KV`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -3,8 +3,6 @@
 An operation on several keys becomes one operation per key, so its atomicity is not checked.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """The report of a call whose result contradicts the order in which the store applied its commands."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Starts node processes that cannot outlive the process that started them, and reads their logs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The node names, ports and files of a development cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

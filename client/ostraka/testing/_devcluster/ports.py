@@ -1,7 +1,5 @@
 """Finds free ports for a development cluster, and the processes that use a port."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import socket

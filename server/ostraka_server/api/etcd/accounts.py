@@ -3,8 +3,6 @@
 The leader of the system group makes each change (`access/etcd_accounts.py`). Reads use this node's policy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -8,8 +8,6 @@ While a node's replica has such a key, the node rejects the etcd requests that s
 It is not ordered with concurrent writes, because that would add state to the shard for a feature that is rarely used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

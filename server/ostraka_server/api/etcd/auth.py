@@ -1,7 +1,5 @@
 """The methods of etcd's Auth service that log a client in, and the ways in which etcd's clients present a token."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

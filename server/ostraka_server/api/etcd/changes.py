@@ -1,7 +1,5 @@
 """Reads changes for the RPCs that wait, such as watches and locks, and retries during elections and overloads."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from ostraka._util.waiting import Backoff

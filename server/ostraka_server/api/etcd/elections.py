@@ -1,7 +1,5 @@
 """etcd's election service. The leader is the owner of a queue (`waiters.py`), and publishes a value in its key."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial

@@ -4,8 +4,6 @@ etcd's clients recognize some errors by their exact text. This module is the onl
 other error keeps Ostraka's own message.
 """
 
-from __future__ import annotations
-
 from enum import Enum, StrEnum
 
 from ostraka.errors import Status

@@ -1,7 +1,5 @@
 """Constructs the services of etcd's API for one node. They know neither gRPC nor HTTP."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """etcd's KV service. Plain gets, plain puts and simple transactions of different callers are batched."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any

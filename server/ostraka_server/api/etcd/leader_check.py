@@ -1,7 +1,5 @@
 """Ends the streams that require a leader (the metadata `hasleader`) when this node has lost it, even if they idle."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, contextmanager

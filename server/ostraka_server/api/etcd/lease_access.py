@@ -5,8 +5,6 @@ The node therefore reads such a lease with its own privileges, for two purposes:
 of an expiry, and to let etcd's root user inspect and revoke the leases of other etcd users.
 """
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import LeaseInfo, LeasesRequest, RenewRequest
 from ostraka_server.access.guard import ClientCaller, client_caller

@@ -1,7 +1,5 @@
 """etcd's Lease service. Its leases are native leases in the shard of the prefix, with TTLs in whole seconds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """etcd's lock service. `waiters.py` describes its keys."""
 
-from __future__ import annotations
-
 from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.kv import KvService
 from ostraka_server.api.etcd.large.parts import whole

@@ -1,7 +1,5 @@
 """etcd's Maintenance service, except for alarms. It describes the shard that holds etcd's keys."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The nodes of the cluster as etcd's clients see them, and what this node knows about the shard without a request."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ostraka_server.api.etcd.errors import EtcdError

@@ -3,8 +3,6 @@
 Every path also has an entry in `access/permissions.py`.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The shard's current revision, as the watch streams of one node know it. They share the reads that determine it."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from typing import Final

@@ -1,7 +1,5 @@
 """Sorts and copies the rows of a large response in parts, and lets other requests run between the parts."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import AsyncIterator, Iterable
 from itertools import islice

@@ -6,8 +6,6 @@ write later. Waiting for that would slow down every write, so only a read that t
 A compaction has no revision, so a follower may briefly serve the history that it has discarded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 

@@ -7,8 +7,6 @@ socket pair (`ostraka/_transport/relay.py`), so it needs no credentials, and wor
 DESIGN.md has the invariants.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

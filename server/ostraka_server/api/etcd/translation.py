@@ -4,8 +4,6 @@ Each function raises the error that etcd reports first. Messages are filled in p
 message to a field copies it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

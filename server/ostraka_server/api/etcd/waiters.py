@@ -5,8 +5,6 @@ lowest creation revision is the owner. A waiter watches only its predecessor, so
 Because the keys are the same, a lock of this service excludes `etcdctl lock`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Translates native events into those of etcd's watch responses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat
 from operator import itemgetter

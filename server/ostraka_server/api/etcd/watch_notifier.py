@@ -1,7 +1,5 @@
 """Schedules the periodic progress notifications of etcd's watch streams."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Queues the responses of one of etcd's watch streams, and bounds their memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Final

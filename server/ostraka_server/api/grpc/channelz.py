@@ -4,8 +4,6 @@ It reveals who is connected, so it has its own port on a loopback address. Filte
 client port would not be safe, because a local proxy makes every caller look local.
 """
 
-from __future__ import annotations
-
 import grpc
 from grpc_channelz.v1.channelz import aio
 from grpc_channelz.v1.channelz_pb2 import DESCRIPTOR

@@ -1,7 +1,5 @@
 """The context of an RPC, which is the seam between the services and both engines, and helpers that use it."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NoReturn, Protocol

@@ -1,7 +1,5 @@
 """Reads a client's credentials from the context of its RPC."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address

@@ -1,7 +1,5 @@
 """The RPC engine that uses grpcio's server."""
 
-from __future__ import annotations
-
 import os
 from math import inf
 from types import SimpleNamespace

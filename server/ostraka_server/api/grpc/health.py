@@ -10,8 +10,6 @@ The servicer of grpcio-health-checking is not used. When one of its Watch RPCs e
 stop receiving updates. It also needs every status to be pushed into it, whereas this one computes them on demand.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any

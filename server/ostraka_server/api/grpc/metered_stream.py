@@ -3,8 +3,6 @@
 grpcio reveals only when a write has completed, so a response counts as unsent until then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

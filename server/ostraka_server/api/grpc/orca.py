@@ -5,8 +5,6 @@ load balancing policies of their gRPC library. Exchange frames carry the same re
 measurement.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import grpc

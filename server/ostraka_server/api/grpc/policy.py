@@ -1,7 +1,5 @@
 """The limits and timers of a gRPC port, which both engines enforce."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ostraka_server.config import Limits

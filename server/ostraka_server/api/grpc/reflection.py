@@ -5,8 +5,6 @@ descriptors are derived from those of v1alpha. The descriptors live in a private
 served, and avoids conflicts with other packages that add the same file to the default pool.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Registers the services of a client API with a gRPC server, together with health, load reports and reflection."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The port for metrics, probes and the status page. Each connection serves one GET or HEAD request."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The HTTP endpoints /healthz and /readyz, and the parts that the pages for browsers share."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

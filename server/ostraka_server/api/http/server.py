@@ -4,8 +4,6 @@ Each connection has one task, which serves its requests in order and is cancelle
 `page_server.py` and etcd's JSON gateway are its applications. `shared_port.py` adds HTTP/2.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

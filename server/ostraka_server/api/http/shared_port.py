@@ -3,8 +3,6 @@
 The engine passes on each connection that is not HTTP/2, and each HTTP/2 stream that is not an RPC.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """The status page, which shows an overview of the cluster in a browser. Its files are in `static/`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from heapq import nlargest

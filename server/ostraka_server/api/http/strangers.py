@@ -1,7 +1,5 @@
 """Keeps names and data on the HTTP port from the callers whom the client port would not serve."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from hashlib import blake2b

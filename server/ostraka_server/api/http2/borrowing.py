@@ -5,8 +5,6 @@ The stream's window then becomes negative: it *borrows* the excess until later g
 borrowed `BORROWED_BYTES_MAX` together, the server announces the usual window again.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ostraka_server.api.http2.frames import DEFAULT_FRAME_BYTES, DEFAULT_WINDOW_BYTES

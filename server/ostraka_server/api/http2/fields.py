@@ -7,8 +7,6 @@ Within this module, IndexError means that a field is truncated or invalid. Readi
 it without a check of the bounds, and the explicit checks raise it too. Callers see only Violation.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
 from itertools import chain

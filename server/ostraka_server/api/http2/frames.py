@@ -1,7 +1,5 @@
 """The constants and encodings of HTTP/2's frames (RFC 9113)."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """Constructs the gRPC services of the `ostraka.v1` API and registers them with a gRPC server."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 from random import Random

@@ -4,8 +4,6 @@ Each transaction of the batch is a *member*, and its work in one shard is its *s
 Repeated fields are copied with `[:]`, because iterating over a list is faster.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence

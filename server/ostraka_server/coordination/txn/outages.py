@@ -5,8 +5,6 @@ is needed because the leader may be reachable through a relay. A shard that is o
 here limits the duration of a transaction. See rule X14 in `DESIGN.md`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 

@@ -6,8 +6,6 @@ too long, or whose resolution may have been lost with a leader. Every step is id
 step that has failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Coroutine, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 A wide read keeps writers out of many shards. If each call made its own attempts, they would overlap without a gap.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ The reserve is for the work that must continue: renewals, deletes, compaction, a
 segment, checkpoints, and entries that this node accepts from other leaders. DESIGN.md has the rules.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterator

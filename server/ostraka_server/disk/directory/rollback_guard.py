@@ -8,8 +8,6 @@ that peer the sequence number at which its log was opened, and it compares that 
 Nodes also relay the numbers in each other's Hellos, so that the evidence reaches nodes that have crashed or are new.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Its records are followed, at the next sector boundary, by a footer that lists them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple

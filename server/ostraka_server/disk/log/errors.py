@@ -1,7 +1,5 @@
 """The errors of the acceptor log, and what the caller must do about each."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 

@@ -9,8 +9,6 @@
   survive the loss of one copy.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """Reads Paxos entries from the log's segment files, using one index per group. The last file read stays open."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple

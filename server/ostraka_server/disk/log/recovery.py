@@ -14,8 +14,6 @@ A batch that cannot be read falls into one of three cases:
 - It is damaged, and has no readable manifest. Nothing shows which entries were lost, so the recovery fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace

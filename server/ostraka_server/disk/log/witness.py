@@ -1,7 +1,5 @@
 """Notices that another program has overwritten a segment in place, for example with an older copy of it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from ostraka_server.disk.log.errors import LogRefused

@@ -11,8 +11,6 @@ Rule 3: The lease ids of the versions are an optional last column. A block in wh
 then has the same bytes as in a release without that column.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence

@@ -8,8 +8,6 @@ missing, duplicated or outdated row changes the count or, with probability 1 - 2
 The checksums protect only against accidents, because anyone who can write the file can forge them.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, repeat

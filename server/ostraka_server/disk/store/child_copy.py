@@ -4,8 +4,6 @@ The child's keys are copied under one read transaction. Each later flush waits i
 copy too. "A child's copy" in DESIGN.md has the rules.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The errors of a shard's SQLite store. Each message names the store and the problem, and any remedy."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 It does not change the store. It verifies no checksums, so that a wrong row does not hide the others.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

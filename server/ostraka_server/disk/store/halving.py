@@ -4,8 +4,6 @@ The child's totals are the parent's minus those of the rows that stay behind. If
 totals are therefore wrong too, and the next verification finds that.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from typing import Final

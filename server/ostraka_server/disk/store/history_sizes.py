@@ -7,8 +7,6 @@ revision frees at least that part and all earlier ones.
 Rule 3: No result and no file format depends on the estimate. It leaves out the unused parts of pages.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 The functions of this package that take a `Ledger` update it in place. `Store` saves it in the same transaction.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Iterable

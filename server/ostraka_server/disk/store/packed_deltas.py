@@ -4,8 +4,6 @@ Only the process that has packed the bytes unpacks them, so they are not a file 
 because `marshal` holds the GIL.
 """
 
-from __future__ import annotations
-
 import marshal
 from collections.abc import Iterator
 from io import BytesIO

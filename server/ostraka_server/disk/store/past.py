@@ -23,8 +23,6 @@ next run is repacked without its garbage. Its other versions stay in that run an
 Rule 5: A version only ever moves to a later run, so a scan of the runs in ascending order may continue after a flush.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ that file until the transaction ends (sqlite.org/walformat.html, section 2.3.1).
 are a consistent database, while later commits accumulate in the WAL.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import weakref

@@ -4,8 +4,6 @@ A disk serves several reads in the time of one, but the event loop looks up one 
 fill the operating system's page cache. Their rows are discarded, so no result can depend on them.
 """
 
-from __future__ import annotations
-
 import resource
 import sqlite3
 from collections import deque

@@ -1,7 +1,5 @@
 """The one limit on the disk space that writes may take while a long reader keeps SQLite's WAL from being reset."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from ostraka_server.disk.store.factory import ConnectionFactory

@@ -1,7 +1,5 @@
 """Verifies the CRC and the position of each row in the key index and in the table `version`."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

@@ -7,8 +7,6 @@ is therefore 1 in `stride`, however often it was written and however the keys ar
 A split estimates its middle key from this sample. The index cannot yield one, because SQLite's B-trees keep no counts.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Final
 

@@ -6,8 +6,6 @@ All formats have these tables, and feature level 11 adds those of `layout.py`. T
 level, so a release that does not support the level rejects the store instead of ignoring unknown records.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Runs a verification in a subprocess. A *scrub* is such a verification of a store that is in use."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

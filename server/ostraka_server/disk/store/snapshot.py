@@ -1,7 +1,5 @@
 """Creates snapshots, which are complete copies of a checkpoint, and prepares received ones. All functions block."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sqlite3

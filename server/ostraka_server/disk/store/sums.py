@@ -3,8 +3,6 @@
 No checksum is verified here. A damaged row changes the sum instead.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple

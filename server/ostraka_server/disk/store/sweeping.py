@@ -8,8 +8,6 @@ Rule 3: A row is verified before it is removed. A corrupted key would make a nee
 Rule 4: The sweep after a split removes only the other shard's rows, so it needs no lookup in the index.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Returns the space that a store no longer uses to the file system: free pages and the WAL file."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from ostraka_server.disk.store.factory import ConnectionFactory

@@ -1,7 +1,5 @@
 """Verifies a whole store: its content is exactly what was last written, and a lookup can find every row."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The files of a store that is open, as a part of the node's `FilesInUse`."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The keys and options that a feed requests. They include those of all its subscriptions."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ostraka.v1.watch_pb2 import ChangesRequest

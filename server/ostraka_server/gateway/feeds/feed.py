@@ -4,8 +4,6 @@ A feed's *coverage* is the key range and the options that it requests. A subscri
 *detached*, and its watch then continues with requests of its own. DESIGN.md has the invariants, F1 to F8.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable, Iterator
 from functools import partial

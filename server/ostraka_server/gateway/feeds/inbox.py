@@ -3,8 +3,6 @@
 A watch reads the earlier changes itself meanwhile, so it can catch up even during continuous writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The interface through which the feeds use the gateway."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Protocol
 

@@ -10,8 +10,6 @@ Rule 2. Both halves get every other lease, and `finish_split` visits only those.
 Rule 3. A lease that changes after it was filed is filed again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ostraka_server.machine.lease.leases import Lease, Leases, record_names

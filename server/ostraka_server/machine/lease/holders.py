@@ -4,8 +4,6 @@ A lease is a *holder* if it has a lock, the claim of a job, or a key of etcd's l
 semaphore, a read-write lock or a barrier has a lock. This definition is part of the entry format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from sortedcontainers import SortedList

@@ -5,8 +5,6 @@ No result of the machine depends on this, and it does not survive a restart. The
 forever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from ostraka_server.machine.claims import Claim, Claims

@@ -21,8 +21,6 @@ Rule 5. Everybody who knows its id may use a lease without an owner, but only an
 These rules are part of the entry format.
 """
 
-from __future__ import annotations
-
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Actor
 from ostraka_server.commands.results import Rejected

@@ -1,7 +1,5 @@
 """The puts of a running transaction that will attach their keys to leases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ An explicitly granted lease stays in both shards, and each records the other, be
 in either. Such a lease is *shared*, and each shard has a *copy* of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from ostraka_server.machine.key_range import KeyRange

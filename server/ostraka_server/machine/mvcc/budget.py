@@ -4,8 +4,6 @@ The work depends on a replica's store, flushes and disk, so it must never decide
 that does.
 """
 
-from __future__ import annotations
-
 from ostraka_server.values import Window
 
 ROW_COST = 64

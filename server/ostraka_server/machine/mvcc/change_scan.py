@@ -19,8 +19,6 @@ The page is the same either way.
 Rule 5. A cursor is valid in only one store, so the scan starts again when a child shard switches to its own.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Generator, Iterator, Sequence
 from itertools import accumulate, islice

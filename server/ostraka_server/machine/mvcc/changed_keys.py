@@ -1,7 +1,5 @@
 """A compact record of which keys have changed at which revisions, without their values."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Sequence

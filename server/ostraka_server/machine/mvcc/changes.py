@@ -6,8 +6,6 @@ Rule 2. Changes are ordered by revision and then by key. No key changes twice in
 Rule 3. A page ends between two revisions, unless its first revision alone exceeds the page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple

@@ -10,8 +10,6 @@ Rule 4. The limits of `prev_kv` count the rows of range deletes. Single keys cou
 `level_11_deletes.py` describes. Their number is bounded by the operations of a transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 

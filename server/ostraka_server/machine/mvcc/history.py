@@ -1,7 +1,5 @@
 """Tracks the shard's compaction revision and its lost revisions, and rejects reads outside the retained history."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ostraka.v1 import common_pb2

@@ -8,8 +8,6 @@ At level 11, the budget is charged for the rows that exist, as if all of them we
 that of 0.4 wherever all replicas of 0.4 agree, and is the same on all replicas of later releases.
 """
 
-from __future__ import annotations
-
 from ostraka.v1.kv_pb2 import DeleteRequest
 from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.machine.mvcc.budget import ScanBudget

@@ -1,7 +1,5 @@
 """An in-memory layer of changes that are not in the checkpoint yet, including the rows that they replaced."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

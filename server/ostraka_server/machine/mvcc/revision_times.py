@@ -12,8 +12,6 @@ one shows that 10:15 has occurred twice.
 5. `is_known` reports whether a lookup can be trusted. It uses the reader's clock, so no entry may use it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

@@ -3,8 +3,6 @@
 Key ranges are `[start, end)`, keys compare as bytes, and an `end` of None means unbounded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from enum import Enum

@@ -4,8 +4,6 @@ Everything here is part of the entry format. Only the rows and keys that exist i
 never the work that one replica needs to find them. `budget.py` measures that work, and decides no result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from ostraka_server.values import Row

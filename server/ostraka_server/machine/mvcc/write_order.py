@@ -7,8 +7,6 @@ Reads, row hashes and backups thus never see it, and the digest covers the order
 would instead stay in memory, and would need a compaction of its own.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Such a part writes nothing, but its error must stay true until the anchor has ev
 claims its keys for reading. Both functions are part of the entry format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from ostraka.v1.kv_pb2 import Operation

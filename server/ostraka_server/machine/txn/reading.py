@@ -5,8 +5,6 @@ replica therefore reaches it at the same point, whatever its store's layout and 
 Rule 2. The work that a replica really does, which includes the rows that it skips, only decides where it pauses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import attrgetter
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The replica addresses at which this node looks for its peers. They are hints, so changing one needs no quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Tracks the nodes that contact this node without being in the directory, and why each of them cannot be admitted."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ Nothing is learned from a node that does not support the level `MINIMUM` (`hello
 Rule 5: while a peer is connected, a process with the same identity and other addresses is rejected.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 An invalid identity or directory rejects the peer. An invalid address or zone is ignored, because it is only a hint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache

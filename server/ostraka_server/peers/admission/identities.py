@@ -1,7 +1,5 @@
 """Converts between the forms of a node's identity: in cluster formation, in a Hello, and in the node directory."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from ostraka_server.config import Config, Member

@@ -1,7 +1,5 @@
 """Tracks a pending node's view of the cluster, and explains why the node has not been admitted."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

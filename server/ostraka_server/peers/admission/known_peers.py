@@ -4,8 +4,6 @@ The file is a cache. If it is missing or damaged, the node learns the directory 
 from the first peer that it reaches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Connects the rollback guard (`disk/directory/rollback_guard.py`) to the peers, the log and the saved file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 

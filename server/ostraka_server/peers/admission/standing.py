@@ -6,8 +6,6 @@ Rule 3: a node records a cluster's founders only when that cluster's directory l
 Rule 4: a directory is adopted only from a node with the same founders.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace

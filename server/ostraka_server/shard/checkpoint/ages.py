@@ -4,8 +4,6 @@ A revision that this process has seen is at least as old as the monotonic clock 
 before the process started is derived from the intervals between its recorded times.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import pairwise
 from typing import NamedTuple

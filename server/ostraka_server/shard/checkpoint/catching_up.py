@@ -1,7 +1,5 @@
 """Tracks the replicas that fetch a group's log from this one, so that it is not truncated ahead of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

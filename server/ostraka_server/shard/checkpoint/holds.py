@@ -7,8 +7,6 @@ Rule 3. A hold that has kept the same history for `HOLD_MAX_S` has no effect unt
 Rule 4. A shard has at most `HOLDS_MAX` holds. Further ones are rejected, and never displace an existing one.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ostraka._util.clock import Clock

@@ -1,7 +1,5 @@
 """Decides how much of a group's Paxos log is truncated once its store is durable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Protocol

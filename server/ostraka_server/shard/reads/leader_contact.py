@@ -6,8 +6,6 @@ would never finish. A read that needs the current state therefore keeps waiting 
 up to an election timeout. That is the time for which the cluster itself tolerates a slow leader.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ostraka_server.calls.call import Call

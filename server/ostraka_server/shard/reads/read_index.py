@@ -16,8 +16,6 @@ Between sites, that would add half a round trip to the average read, so they sta
 Each request or round has a *number*, by which its reads are grouped. A follower sends that number as the nonce.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A commit *yields* if it has the field `reservation`, even with the value 0. It i
 that another transaction has reserved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 

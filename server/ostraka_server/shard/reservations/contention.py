@@ -1,7 +1,5 @@
 """Counts the conflicts and waits of transactions in one shard, and finds its most contended keys."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ostraka_server.metrics.histogram import seconds

@@ -4,8 +4,6 @@ A request that waits needs no renewals, so a shard cannot detect that its client
 keys. Without this module, every shard in which that client waits would pause for a second, one after another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Bounds the memory of all reservations on a node, and each client's share of it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -8,8 +8,6 @@ Rule 4. A commit must not write a key that another reservation reads. If the com
 the key's waiters are ignored. If the commit has a reservation, the ranges of later reservations are ignored.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

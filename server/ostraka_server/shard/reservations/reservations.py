@@ -18,8 +18,6 @@ reservation ends early, it continues as a *plain read*: its reply has the values
 As in `Waits`, an `intercept_*` method returns True if the caller must not process the call further.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Limits the snapshots that a node receives, so that copying a whole cluster does not slow down requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import islice

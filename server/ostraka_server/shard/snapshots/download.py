@@ -6,8 +6,6 @@ Rule 2. If nothing arrives, a probe provides that later request. It asks for a f
 Rule 3. The requests of a silent sender do not count towards the window, so that they cannot block other groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Replaces a group's store and state machine with a received snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from ostraka._util.clock import Clock

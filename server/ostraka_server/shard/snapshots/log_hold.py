@@ -1,7 +1,5 @@
 """The part of the log that the receiver of a snapshot asks all other replicas to keep, through its notices."""
 
-from __future__ import annotations
-
 from ostraka._util.clock import Clock
 from ostraka_server.shard.checkpoint.catching_up import PROGRESS_S
 from ostraka_server.shard.group import Group

@@ -3,8 +3,6 @@
 Each message carries the ballot, and therefore the epoch, that the receiver had when it first requested data.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ostraka_server.values import Ballot

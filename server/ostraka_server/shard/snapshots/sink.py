@@ -20,8 +20,6 @@ Rule 7. A replica keeps asking its source until the snapshot is installed, even 
 keeps a snapshot only for as long as it is requested.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

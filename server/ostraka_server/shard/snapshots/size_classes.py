@@ -1,7 +1,5 @@
 """Sorts stores into classes by size, so that the snapshot of a small shard does not wait for that of a large one."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ preferred, because changes pile up in the WAL meanwhile, and the pin is released
 ends the transfer but not the node, because the replica can vote without the snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

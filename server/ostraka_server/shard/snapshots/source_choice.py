@@ -6,8 +6,6 @@ Rule 3. That allowance doubles with each source that exceeds it, so that a copy 
 Rule 4. Only the time in which the receiver waits counts. A receiver that is slow or paused does not leave its source.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

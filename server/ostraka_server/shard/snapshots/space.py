@@ -1,7 +1,5 @@
 """The disk space for copies of stores, which snapshots and child shards need. All groups of a node share it."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Protocol
 

@@ -8,8 +8,6 @@ would then take minutes per gigabyte. The fastest response shows how much the li
 100 ms, and the window may hold that much despite the delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Protocol

@@ -21,8 +21,6 @@ state of a session. A queued renewal with a session therefore takes two entries.
 Rule 6. A queued batch that has to wait because of some of its members is divided (`calls/mixed_batches.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final, NamedTuple

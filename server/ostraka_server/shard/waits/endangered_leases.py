@@ -9,8 +9,6 @@ that no such write and no staged transaction touches.
 Rule 3. A write that can only prolong a lease is harmless, because the lease still lasts as long as was reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import Final

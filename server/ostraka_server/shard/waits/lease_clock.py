@@ -13,8 +13,6 @@ Rule 2. While leases exist, the leader proposes an entry as soon as one of them 
 Rule 3. The clock stands still during a large delete, which delays the renewals that `early_renewals.py` cannot propose.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ostraka_server.values import Ballot

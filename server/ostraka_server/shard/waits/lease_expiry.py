@@ -1,7 +1,5 @@
 """Runs the clock for leases on a shard's leader, and proposes the entries that expire leases and evict lock waiters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

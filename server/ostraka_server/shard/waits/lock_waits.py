@@ -10,8 +10,6 @@ Rule 4. A waiter is not evicted while an acquire with its owner id is proposed b
 return the token of a lock that the eviction then releases.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto

@@ -13,8 +13,6 @@ most of the TTL on waiting, while the lease clock stood still. After that time, 
 Rule 5. No renewal waits while the leader has a backlog, or has proposed a split or a new feature level.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ostraka_server.calls.call import Call

@@ -3,8 +3,6 @@
 Older attempts have priority, so every cycle would include a wait that is forbidden (`coordination/txn/DESIGN.md`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import inf
 from typing import NamedTuple

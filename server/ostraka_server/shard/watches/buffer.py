@@ -1,7 +1,5 @@
 """The recent changes of watched shards, in memory and in revision order."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from operator import attrgetter

@@ -5,8 +5,6 @@ lookup tries each prefix length that is in use, and tests only the ranges under 
 disjoint ranges can share a prefix, because each of them has to contain keys that differ in the next byte.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any

@@ -4,8 +4,6 @@ A *record* covers one group of such changes. An *exact* record has all their key
 *coarse* record, which has only the lowest and the highest key, and is finally dropped.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import chain
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Serves a request for changes that are no longer in memory, by scanning the shard's history in steps."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 DESIGN.md has the invariants.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf

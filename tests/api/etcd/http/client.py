@@ -1,7 +1,5 @@
 """An HTTP client that is connected to the JSON port through memory, and parses responses without h11."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64encode

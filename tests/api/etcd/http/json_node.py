@@ -1,7 +1,5 @@
 """A single node that serves etcd's real services on a JSON port in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A port in memory that serves both gRPC and HTTP."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The JSON form of etcd's messages."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

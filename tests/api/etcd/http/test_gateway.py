@@ -1,7 +1,5 @@
 """The JSON gateway in front of the real services, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The probes, whose statuses and bodies are those of etcd 3.5."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

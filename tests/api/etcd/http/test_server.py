@@ -1,7 +1,5 @@
 """HTTP/1.1 on the JSON port, and the limits on what a client can consume, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

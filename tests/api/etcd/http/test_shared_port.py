@@ -1,7 +1,5 @@
 """gRPC, HTTP/1 and plain HTTP/2 on one port, in virtual time. `test_shared_sockets.py` covers TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from types import SimpleNamespace

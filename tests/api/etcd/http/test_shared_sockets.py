@@ -1,7 +1,5 @@
 """The shared port on real sockets: TLS, the limit on connections, half-closed probes and stopping."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

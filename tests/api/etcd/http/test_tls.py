@@ -1,7 +1,5 @@
 """The JSON port on a real socket with TLS, on the event loop that nodes use."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import closing

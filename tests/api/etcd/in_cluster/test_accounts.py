@@ -1,7 +1,5 @@
 """Users and roles of etcd's API work on every node, and never reach beyond etcd's prefix."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A compaction that overtakes a feed ends only the watches that have missed an event, in every API."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """etcd's KV and Lease services on whole nodes, through a node without a replica and through the loss of leaders."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

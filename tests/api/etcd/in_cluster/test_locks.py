@@ -1,7 +1,5 @@
 """etcd's lock and election services on whole nodes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """etcd's Cluster and Maintenance services, also through a node that has no replica of the pinned shard."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The `etcd_*` series describe the pinned shard, and docs/reference/metrics.md lists them."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The errors and the member list of etcd's API while nodes start, join, lag, stop and are removed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A node's serializable reads include the writes that it has acknowledged, but never depend on a leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.api.etcd.serializable import CATCH_UP_S_MAX

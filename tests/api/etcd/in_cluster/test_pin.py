@@ -1,7 +1,5 @@
 """The shard of etcd's API on whole nodes: enabling it, splits, races, faults, large values and restores."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

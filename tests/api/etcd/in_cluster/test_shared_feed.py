@@ -1,7 +1,5 @@
 """The watches of etcd's API share one feed: what that saves, and that every watch still gets exactly its events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

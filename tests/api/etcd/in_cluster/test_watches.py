@@ -1,7 +1,5 @@
 """etcd's Watch service on whole nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

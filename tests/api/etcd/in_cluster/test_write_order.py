@@ -1,7 +1,5 @@
 """etcd's watchers receive the events of a transaction in the order of its writes."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.config import Placement

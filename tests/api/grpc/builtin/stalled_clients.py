@@ -1,7 +1,5 @@
 """Clients that send requests and do not read the responses."""
 
-from __future__ import annotations
-
 from tests.rigs import http2_client as h2
 from tests.rigs.http2_client import END_STREAM, Http2Client, message
 from tests.rigs.memory_port import UNARY, MemoryPort

@@ -3,8 +3,6 @@
 The connection stays open throughout, because closing it would hide whatever its streams have leaked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections import Counter

@@ -3,8 +3,6 @@
 `../test_abuse.py` covers E1 and E2, and `test_unread.py` covers E4, E5 and E9.
 """
 
-from __future__ import annotations
-
 import gc
 import zlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The exact times at which the built-in engine pings, drains and closes a connection. grpcio has its own clock."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The built-in engine follows the rule for unread responses. The names begin with its invariants in `api/DESIGN.md`."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

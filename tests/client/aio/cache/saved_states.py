@@ -1,7 +1,5 @@
 """Builds small states of a fallback file, and saves them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ostraka._aio.cache.file import FallbackFile, Outcome, Saving

@@ -1,7 +1,5 @@
 """With `start_in_background`, subscriptions and caches can be created during an outage, and recover after it."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

@@ -1,7 +1,5 @@
 """The fallback file: its stored format, the files that it leaves alone, and processes that share it."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

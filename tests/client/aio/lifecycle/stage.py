@@ -3,8 +3,6 @@
 A test is a plain function. It makes each call of the SDK through `Stage.call`, and time passes only during such calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """The objects that keep running, behind one interface, so that a test can ask the same of each of them."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A further cache of the same client stands for a new process, because caches share nothing but the file.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 import threading

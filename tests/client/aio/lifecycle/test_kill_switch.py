@@ -3,8 +3,6 @@
 An earlier process has saved the value `SAVED`, which has since been changed to `STORED`. The faults then begin.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import combinations
 from pathlib import Path

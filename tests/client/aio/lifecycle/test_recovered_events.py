@@ -1,7 +1,5 @@
 """What a subscription delivers after a fault, and when it ends instead."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka import errors

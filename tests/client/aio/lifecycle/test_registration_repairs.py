@@ -1,7 +1,5 @@
 """The repairs of a registration, for faults that its watch does not report or that make a repair fail."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

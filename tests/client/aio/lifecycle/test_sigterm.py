@@ -1,7 +1,5 @@
 """A registration deletes its key on SIGTERM before the signal's previous handler runs, also during an outage."""
 
-from __future__ import annotations
-
 import signal
 import threading
 

@@ -1,7 +1,5 @@
 """A cache, a subscription and a registration react alike to each event, in threads and in asyncio."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

@@ -1,7 +1,5 @@
 """A typed cache keeps the last valid value of each key, through everything that its cache goes through."""
 
-from __future__ import annotations
-
 import queue
 import threading
 import weakref

@@ -4,8 +4,6 @@ A first run goes through all faults, and records the points. It is then repeated
 What a call has confirmed must hold in every later iteration of the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The holder's side of leases and locks. Tests with complete nodes cover how a lock passes to the next holder."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The public behavior of the asyncio client, against an in-memory cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

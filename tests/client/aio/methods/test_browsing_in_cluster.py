@@ -1,7 +1,5 @@
 """`ls` and `history` in a cluster: the times of versions at every node, and the lists of restricted users."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka import PermissionDenied

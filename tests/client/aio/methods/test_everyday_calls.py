@@ -1,7 +1,5 @@
 """Counters, expiry, conditional writes and typed values, against the real state machine."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

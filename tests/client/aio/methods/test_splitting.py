@@ -1,7 +1,5 @@
 """`split` and `position` of both clients."""
 
-from __future__ import annotations
-
 import pytest
 
 import ostraka

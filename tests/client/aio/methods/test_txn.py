@@ -1,7 +1,5 @@
 """The SDK's conditional transactions, against the real state machine behind in-memory nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Interactive transactions: visibility of writes, validation at commit, and retries."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext, suppress
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """A transaction function's writes of one key have the same effect as separate calls."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

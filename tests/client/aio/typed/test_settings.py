@@ -1,7 +1,5 @@
 """A typed cache rejects misspelled members, and no reader can change its values."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The synchronous client's watches, caches and subscriptions, against a fake cluster."""
 
-from __future__ import annotations
-
 import itertools
 import queue
 import sys

@@ -1,7 +1,5 @@
 """Caches, subscriptions and elections recover from outages and denials, and callbacks let other tasks run."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The life cycle of the asyncio client's watches, caches and subscriptions, against a fake cluster in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import itertools

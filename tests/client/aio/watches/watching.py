@@ -1,7 +1,5 @@
 """Sets up clients that watch a fake cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

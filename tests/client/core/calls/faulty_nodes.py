@@ -1,7 +1,5 @@
 """A scripted cluster whose nodes can be frozen, deposed or cut off."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ostraka._transport import TransportError

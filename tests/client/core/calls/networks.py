@@ -1,7 +1,5 @@
 """Scripted transports with slow connections or with two clusters."""
 
-from __future__ import annotations
-
 import random
 
 from ostraka._transport import TransportError

@@ -1,7 +1,5 @@
 """Batches of puts, gets and other small writes: which calls share a batch, and how a failure affects each call."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

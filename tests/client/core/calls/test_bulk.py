@@ -1,7 +1,5 @@
 """`get_many` and `put_many`: order, bounded windows, and errors after partial progress."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Retries and errors of client calls when nodes fail."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

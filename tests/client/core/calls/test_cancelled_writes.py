@@ -1,7 +1,5 @@
 """A cancelled write that arrives late does not overwrite a later write."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Calls that change the cluster are sent once, to a responsive node, within their timeout."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka import errors

@@ -1,7 +1,5 @@
 """No read of a new client waits for a frozen node, whenever it is sent and whichever node is picked."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A running client follows its cluster while nodes are added, replaced and moved."""
 
-from __future__ import annotations
-
 import weakref
 
 from ostraka._core.calls.discovery import REFRESH_INTERVAL_S

@@ -1,7 +1,5 @@
 """Calls move away from frozen, deposed and cut-off nodes, and stay with a leader that is only slow."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Adding, replacing and removing nodes through the SDK, and waiting for the result."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

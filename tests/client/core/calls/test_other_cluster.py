@@ -1,7 +1,5 @@
 """A client stays with the cluster that it first reached, unless it may follow one that replaces it."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The SDK in a cluster that has more nodes than replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Scans read a range page by page, at one revision."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

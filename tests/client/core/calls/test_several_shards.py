@@ -1,7 +1,5 @@
 """The SDK hides from its callers that a cluster has several shards."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A slow name lookup or handshake delays a connection but does not prevent it."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """Each call has one OpenTelemetry span, under the caller's span and without the caller's data."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Writes are resent until their outcome is known, are applied once, and are reported truthfully."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

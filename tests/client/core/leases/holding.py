@@ -1,7 +1,5 @@
 """Holds a lease whose keys are in several shards."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

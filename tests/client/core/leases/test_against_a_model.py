@@ -1,7 +1,5 @@
 """Leases and locks behave as in a single shard, for any placement of keys, any writer and any timing of splits."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from string import ascii_lowercase

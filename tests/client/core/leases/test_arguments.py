@@ -1,7 +1,5 @@
 """Leases and locks reject invalid arguments before anything is sent."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any

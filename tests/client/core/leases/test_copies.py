@@ -1,7 +1,5 @@
 """A lease whose keys are in several shards is renewed and ended in all of them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """No renewal reports success after a part of the lease has expired, whichever API is used."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka._protocol.leases import SEARCHED_MAX

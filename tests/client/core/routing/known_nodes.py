@@ -1,7 +1,5 @@
 """The client's view of a scripted cluster's nodes."""
 
-from __future__ import annotations
-
 import random
 
 from ostraka._core.routing.nodes import Nodes

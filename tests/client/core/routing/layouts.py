@@ -1,7 +1,5 @@
 """Builds routers, members and shards for the routing tests."""
 
-from __future__ import annotations
-
 import random
 
 from ostraka._core.routing.nodes import Nodes

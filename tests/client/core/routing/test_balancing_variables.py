@@ -1,7 +1,5 @@
 """The environment sets the zone and the balancing policy of `from_env` and of the command line."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients that are made from the environment or a URL."""
 
-from __future__ import annotations
-
 import pytest
 
 import ostraka

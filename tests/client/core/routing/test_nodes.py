@@ -1,7 +1,5 @@
 """Node selection in the client, and the ejection and probing of failed nodes."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Balancing policies pick endpoints by weight, latency and load."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

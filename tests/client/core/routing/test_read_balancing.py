@@ -1,7 +1,5 @@
 """The balancer distributes reads over all nodes, and writes go to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

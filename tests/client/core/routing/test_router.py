@@ -1,7 +1,5 @@
 """The router picks a node for each attempt, and decides whether and when to retry."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka._core.routing.retries import BACKOFF_MAX_S, BACKOFF_THROTTLED_S, BURST_MAX

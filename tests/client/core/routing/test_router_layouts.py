@@ -1,7 +1,5 @@
 """The router maps keys to shards while shards split and nodes learn the new layout at different times."""
 
-from __future__ import annotations
-
 from ostraka._core.routing.router import SYSTEM_SHARD, Router
 from ostraka.errors import Status, to_wire
 from ostraka.v1 import common_pb2 as pb

@@ -1,7 +1,5 @@
 """A lone caller of the weighted policy stays at one node for a run of reads, and the nodes keep their shares."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

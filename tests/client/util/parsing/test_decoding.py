@@ -1,7 +1,5 @@
 """The decoder for the files that users save."""
 
-from __future__ import annotations
-
 import gzip
 
 import pytest

@@ -1,7 +1,5 @@
 """Parsing points in time: unambiguous formats are accepted, and ambiguous or future times are rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
 

@@ -1,7 +1,5 @@
 """Parsing paths: shell expansions, and directories that hold data under the unexpanded name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Parsing addresses, durations, numbers and words: unambiguous formats are accepted, and the others are rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Changes the local time zone temporarily."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -4,8 +4,6 @@ Under load, another request soon causes the step that a component has failed to 
 would rarely violate any other invariant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

@@ -4,8 +4,6 @@ The cluster is *calm* while all nodes are healthy (`health.py`) and every shard 
 depend on each other, so it is not calm while a node is down or some client cannot reach one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from math import inf
 

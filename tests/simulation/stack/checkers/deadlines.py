@@ -8,8 +8,6 @@ A process is exempt if it was paused or its clock was changed during the call. A
 it was busy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ those from before it was split off. Only the key, the value and the revision of 
 and previous values are computed here, and leases come from the commands in the chosen entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field

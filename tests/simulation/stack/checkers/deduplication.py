@@ -1,7 +1,5 @@
 """A naive model of deduplication: of several decided copies of a write, only the first takes effect."""
 
-from __future__ import annotations
-
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.machine import sessions
 

@@ -7,8 +7,6 @@ Leases stand still while a shard has no leader, so only the time under a leader 
 within the time that the replicated state gives it, because even a flush of its store would wake it a little later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ nodes, need not have any data.
 The result comes from the state of the simulator, not from the product's own failure detectors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import combinations, permutations

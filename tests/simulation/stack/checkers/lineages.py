@@ -3,8 +3,6 @@
 A command that names keys of another shard has no effect, and its sequence number may be used again in that shard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 

@@ -3,8 +3,6 @@
 In a sample of the runs, a linearizability search that does not know this order must agree.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 

@@ -10,8 +10,6 @@ of the SDK, such as a put, a page of a range, or the request for a lock. Waiting
 The check only observes, so a seed has the same schedule with and without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from math import inf

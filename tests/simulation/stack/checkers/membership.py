@@ -15,8 +15,6 @@ M8  A store is removed only after the log has promised a later epoch than any in
     truncated only through chosen slots, and this tombstone is never lowered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING
 

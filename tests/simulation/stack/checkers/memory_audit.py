@@ -1,7 +1,5 @@
 """A1: at the end of a run, each node's in-memory state matches the state that it would load from its disk."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ostraka_server.disk.log import LogCorrupt

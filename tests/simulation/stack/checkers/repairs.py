@@ -6,8 +6,6 @@ Without this checker, a repair could hide a determinism bug from the others, and
 A rebuild could likewise hide a bug in the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -4,8 +4,6 @@ The checker derives the unsynced entries from the records that it has seen appen
 replica has yet to hand over. It does not use the replica's own account of them. The Ready checker covers rule 1.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial, update_wrapper

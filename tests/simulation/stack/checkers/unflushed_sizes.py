@@ -1,7 +1,5 @@
 """The sizes of the unflushed changes, which a replica updates where they change, equal the recomputed ones."""
 
-from __future__ import annotations
-
 from ostraka_server.shard import applier
 from ostraka_server.shard.group import Group
 from tests.simulation.violation import Violation

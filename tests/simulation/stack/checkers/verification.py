@@ -3,8 +3,6 @@
 The checker observes the scans themselves, and does not rely on the replica's own flags.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -12,8 +12,6 @@ W7  After `sync()`, a cache includes every write that was acknowledged before th
 W8  After the faults have ended, every watch and cache catches up in bounded time. `workloads/watches.py` checks this.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

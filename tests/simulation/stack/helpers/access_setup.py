@@ -1,7 +1,5 @@
 """Turns access control on in a simulated cluster, and creates its users."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any

@@ -1,7 +1,5 @@
 """Creates, updates and restores the backups of a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

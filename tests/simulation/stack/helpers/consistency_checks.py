@@ -1,7 +1,5 @@
 """Corrupts the replicas of a simulated cluster, and runs consistency checks."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Calls etcd's methods through the gRPC handlers of a simulated cluster that was started with `etcd=True`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf.message import Message

@@ -1,7 +1,5 @@
 """Calls etcd's methods at a simulated node, in place of a gRPC port."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """An example of every kind of write, alone and inside each command that can contain it, in one shard and across two."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Clients whose connections cost as many round trips as real ones, for scenarios with distance and without faults."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient

@@ -1,7 +1,5 @@
 """Executes commands and inspects leases in a simulated cluster with access control."""
 
-from __future__ import annotations
-
 from ostraka._transport import Method
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient
 

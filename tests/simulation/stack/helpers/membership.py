@@ -1,7 +1,5 @@
 """Replaces the nodes of a simulated cluster."""
 
-from __future__ import annotations
-
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient
 from tests.simulation.stack.simulator.host import Host
 

@@ -1,7 +1,5 @@
 """Steps that the scripted runs with moving replicas share. A step that does not finish in time violates P14."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial

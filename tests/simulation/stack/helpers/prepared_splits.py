@@ -1,7 +1,5 @@
 """Lets a small simulated shard copy its child's keys before a split, as a large one does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

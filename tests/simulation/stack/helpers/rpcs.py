@@ -3,8 +3,6 @@
 A test that uses them sees exactly when the node receives a request and when it sends a response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable

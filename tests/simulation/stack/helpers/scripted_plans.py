@@ -1,7 +1,5 @@
 """Runs the workload of a tier under faults that a test prescribes, so that no seed has to be chosen for them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Repeats a run in a process with another string hash seed, to check that only the run's seed determines it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Sets up shards for cross-shard transactions, and checks that none is left unfinished."""
 
-from __future__ import annotations
-
 from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.host import Host
 

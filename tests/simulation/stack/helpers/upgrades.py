@@ -1,7 +1,5 @@
 """Starts clusters of the previous release or with older data, and upgrades their nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch

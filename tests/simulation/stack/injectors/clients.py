@@ -1,7 +1,5 @@
 """F35, F36, F38: clients that crash or misbehave."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 

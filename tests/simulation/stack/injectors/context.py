@@ -6,8 +6,6 @@ readable copy. Another host may be damaged once the damage is repaired or the no
 No process is killed while a disk with an undetected loss of data is in use, because only its peers can detect the loss.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random

@@ -4,8 +4,6 @@ Each stays within the fault budget. If a node rejects its damaged disk, the disk
 copy would do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 

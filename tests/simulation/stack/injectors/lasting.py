@@ -1,7 +1,5 @@
 """The faults that last for a whole run. All other faults are injected at points in time."""
 
-from __future__ import annotations
-
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Link
 from tests.simulation.stack.simulator.cluster import Cluster

@@ -4,8 +4,6 @@ An operator chooses its next change from the simulator's state, so most requests
 not wait for a good moment, and sometimes another operator acts concurrently.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Without this fault, the states between the steps of a transaction last milliseconds, and no cleanup timer fires in them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

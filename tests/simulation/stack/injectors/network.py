@@ -1,7 +1,5 @@
 """F1, F4 to F8, F38: faults of links and messages. The plan's conditions cover the lasting forms of F1 to F3."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import pairwise
 from random import Random

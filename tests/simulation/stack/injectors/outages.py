@@ -1,7 +1,5 @@
 """Plans in which a minority or one link fails cleanly, and stays down long enough to expose a stalled operation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from functools import partial

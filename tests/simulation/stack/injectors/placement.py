@@ -1,7 +1,5 @@
 """F28: operators move replicas, drain nodes and change the placement settings through the SDK."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """F9 to F13, F24 to F27, F30: faults of processes and their clocks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial

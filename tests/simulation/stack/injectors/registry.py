@@ -1,7 +1,5 @@
 """Combines all fault injectors of the `stack` tiers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from random import Random

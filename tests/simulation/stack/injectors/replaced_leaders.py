@@ -3,8 +3,6 @@
 A partition alone rarely has this effect, because a leader without a quorum steps down before the next one is elected.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.simulation.faults import Fault

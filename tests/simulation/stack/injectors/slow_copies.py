@@ -1,7 +1,5 @@
 """F31: snapshots take seconds, and an election or a crash happens during one of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

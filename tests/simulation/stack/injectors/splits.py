@@ -1,7 +1,5 @@
 """F33: splits shards at random times, even while an earlier split is still in progress."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

@@ -1,7 +1,5 @@
 """F34: upgrades and rolls back the nodes of a mixed-release cluster one by one, until the upgrade is finished."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.simulation.faults import Fault

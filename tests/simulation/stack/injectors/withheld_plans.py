@@ -1,7 +1,5 @@
 """Adds withheld two-phase commit messages to the plans of a tier whose clients make cross-shard requests."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.simulation.faults import Fault

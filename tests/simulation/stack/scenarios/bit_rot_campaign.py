@@ -6,8 +6,6 @@ scripts/soak.py runs `python -m tests.simulation.stack.scenarios.bit_rot_campaig
 output is a JSON object with the keys `passed` and `figures`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

@@ -6,8 +6,6 @@ after each send. Then, in one run per crash point, the first process to reach th
 crashes soon afterwards.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -3,8 +3,6 @@
 All have four nodes, so each shard has one node without a replica. Replicas move only on request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial, wraps

@@ -1,7 +1,5 @@
 """A scripted run in which cross-shard transactions fail while their compared keys keep changing."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from random import Random

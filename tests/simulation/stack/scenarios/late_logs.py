@@ -1,7 +1,5 @@
 """Scripted runs in which one node is ahead of its log. Each raises Violation if a checker objects."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

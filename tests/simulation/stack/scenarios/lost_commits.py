@@ -3,8 +3,6 @@
 Random plans rarely break a connection within the milliseconds between a commit and its response.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from unittest.mock import patch

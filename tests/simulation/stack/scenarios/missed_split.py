@@ -1,7 +1,5 @@
 """A scripted run in which a node learns of a split from a snapshot, and crashes as soon as it has installed it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ostraka_server.config import Store

@@ -5,8 +5,6 @@ run crashes one host at one of them. Unlike in `crash_sweep.py`, every occurrenc
 because the same disk operation means something else before and after a seal.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

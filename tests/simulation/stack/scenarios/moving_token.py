@@ -3,8 +3,6 @@
 Random plans almost never time four transactions around the reads and the validation of one function.
 """
 
-from __future__ import annotations
-
 from ostraka.txn import Delete, Put
 from tests.simulation.stack.helpers.transactions import two_shards_led_by
 from tests.simulation.stack.simulator.cluster import Cluster, run

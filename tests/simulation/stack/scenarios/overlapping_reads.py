@@ -1,7 +1,5 @@
 """Reads whose requests for a read index overlap, with a write that is acknowledged between them."""
 
-from __future__ import annotations
-
 import asyncio
 
 from ostraka_server.gateway.routing import FIRST_GROUP

@@ -1,7 +1,5 @@
 """A scripted run in which many flushes wait for the copy that precedes a split."""
 
-from __future__ import annotations
-
 from ostraka_server.config import Store
 from tests.simulation.stack.helpers.prepared_splits import large_shard
 from tests.simulation.stack.simulator.cluster import Cluster, run

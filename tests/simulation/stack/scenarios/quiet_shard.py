@@ -5,8 +5,6 @@ show whether those slots are decided by themselves. The first writers time out e
 fill a slot.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ N2  A shard number never starts at two different keys, and a directory version n
 N3  Afterwards, the shards cover every key once, and every key can be written.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """A scripted run in which every increment is sent twice, before and after a split and a change of leader."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from random import Random

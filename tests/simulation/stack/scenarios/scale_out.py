@@ -3,8 +3,6 @@
 The test suite runs the same scenarios, some of them with smaller sizes (`tests/cluster/test_placement.py`).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

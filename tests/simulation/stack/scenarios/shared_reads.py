@@ -1,7 +1,5 @@
 """A scripted run in which several clients make the same wide read, each directly after a write of its own."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Takes snapshots of busy shards whose leaders' clocks are hours apart and jump."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress

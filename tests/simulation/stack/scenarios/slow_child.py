@@ -1,7 +1,5 @@
 """Scripted runs in which one voter of a child shard borrows the parent's store for a long time."""
 
-from __future__ import annotations
-
 from tests.simulation.mutants.mutant import WAKES_AT
 from tests.simulation.stack.simulator.cluster import Cluster, run
 

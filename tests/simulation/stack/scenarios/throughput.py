@@ -5,8 +5,6 @@ stores are free. The rate is very low, to keep a run short, so only the ratios b
 cluster places its shards itself, and each caller puts values at uniformly random shards, one after the other.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

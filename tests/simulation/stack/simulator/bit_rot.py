@@ -1,7 +1,5 @@
 """Bit rot on the disk of a stopped node: one reversible corruption of one file."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from random import Random

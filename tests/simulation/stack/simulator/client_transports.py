@@ -1,7 +1,5 @@
 """Client transports that make the current SDK send requests to nodes without a replica of their shard."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ostraka._transport import SHARDS

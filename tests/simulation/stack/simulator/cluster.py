@@ -10,8 +10,6 @@ The seed determines the entire run, including replica IDs, election timeouts, de
 loss. Runs with equal seeds therefore have equal event hashes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import replace

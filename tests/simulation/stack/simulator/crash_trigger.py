@@ -6,8 +6,6 @@ they are reached, and a crash point that was never reached can be chosen too. Ot
 crash during rare work such as a snapshot.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 ANY_NEW = ""

@@ -1,7 +1,5 @@
 """Makes deletes and reads of a few keys large, so that ordinary runs apply entries in steps."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """A simulated host's disk: the data that outlives its processes, and the faults that can affect it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from random import Random

@@ -4,8 +4,6 @@ The node is an unmodified `ostraka_server.node.node.Node`. The simulator supplie
 source.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

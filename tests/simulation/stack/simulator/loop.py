@@ -5,8 +5,6 @@ sockets or threads of its own. Tasks and futures are hashed by creation order, b
 sets, which would otherwise be iterated in the order of memory addresses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine

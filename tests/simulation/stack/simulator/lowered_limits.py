@@ -4,8 +4,6 @@ Each limit is a module constant, and is lowered for all nodes and clients. A low
 with a value that has reached it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Describes network traffic for people who inspect a run. The first word of a description is the message's kind."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from google.protobuf.message import DecodeError

@@ -1,7 +1,5 @@
 """The network between the processes of a simulated cluster, and its faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable

@@ -3,8 +3,6 @@
 The imitation differs from today's code only in the level that it supports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """A simulated process: a group of tasks that are killed, paused and slowed down together, and their clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context

@@ -1,7 +1,5 @@
 """Simulated connections between replicas, which replace `ostraka_server.peers.sockets`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any

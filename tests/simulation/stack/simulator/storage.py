@@ -1,7 +1,5 @@
 """A process's view of its host's disk, which replaces `ostraka_server.disk.directory.storage`."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Varies the thresholds and the pace of the stores' upkeep, and counts the steps that have an effect."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

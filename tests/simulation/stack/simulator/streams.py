@@ -4,8 +4,6 @@ Every message is serialized and parsed. HTTP/2 itself is not simulated, but its 
 are.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ Network faults appear as delays. A lost packet is retransmitted and delays the d
 data until it is restored, and breaks the connections that wait for it too long.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

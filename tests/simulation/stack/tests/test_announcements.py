@@ -1,7 +1,5 @@
 """A run fails if a component does not announce its work or its deadline, and a step leaves out the other components."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from unittest.mock import patch

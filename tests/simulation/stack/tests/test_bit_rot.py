@@ -1,7 +1,5 @@
 """A small sample of the campaign that `python -m tests.simulation.stack.scenarios.bit_rot_campaign` runs."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

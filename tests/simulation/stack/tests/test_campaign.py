@@ -1,7 +1,5 @@
 """A short campaign of complete clusters breaks no invariant, and is repeatable. `make soak` runs thousands of seeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.report import describe

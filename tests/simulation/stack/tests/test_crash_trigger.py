@@ -1,7 +1,5 @@
 """Processes can crash at every crash point, and their successors can crash too."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

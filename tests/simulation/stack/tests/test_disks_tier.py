@@ -1,7 +1,5 @@
 """The `disks` tier passes, and detects a leader that stays on a bad disk."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.cluster.slow_node import SlowNode

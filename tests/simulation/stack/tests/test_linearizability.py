@@ -1,7 +1,5 @@
 """The calls of a run are checked against the decided order, and by a search that does not use that order."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka.checking import Outcome

@@ -1,7 +1,5 @@
 """The deterministic event loop and its processes: virtual time, unhandled errors, and killed processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from random import Random

@@ -1,7 +1,5 @@
 """The checks of a healed cluster demand only behavior that a correct cluster can provide."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

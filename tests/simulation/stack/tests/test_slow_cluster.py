@@ -3,8 +3,6 @@
 Only the settings that the manual names are raised. A fixed timeout anywhere else shows as a step that never ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Seeds of the `stack` tier pass and are repeatable in any process, and every fault class takes effect."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 

@@ -3,8 +3,6 @@
 A script names only the paths that it forces, or that its workload takes many times. `paths.py` has the rarer ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache

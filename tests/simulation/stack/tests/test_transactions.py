@@ -1,7 +1,5 @@
 """The workload's transactions are generated and translated correctly, and checked for serializability."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

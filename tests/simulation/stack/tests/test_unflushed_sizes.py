@@ -1,7 +1,5 @@
 """A run fails if a replica does not update the size of its unflushed changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from ostraka_server.machine import Machine

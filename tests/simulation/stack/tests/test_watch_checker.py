@@ -1,7 +1,5 @@
 """The checker of watches accepts a correct record, and rejects each kind of wrong one under the right rule."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The `access` tier: permissions are granted and revoked, and tokens expire, under traffic and all faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.simulation.faults import Fault

@@ -1,7 +1,5 @@
 """The `contention` tier: transactions compete for a few accounts under all faults, while shards are split."""
 
-from __future__ import annotations
-
 from tests.simulation.faults import Fault
 from tests.simulation.stack.tiers.members import with_fewer_splits
 from tests.simulation.stack.tiers.plan import StackPlan

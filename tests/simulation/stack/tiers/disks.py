@@ -8,8 +8,6 @@ Disk 2. If its healthy voters are a majority, the shard soon runs at their speed
 Disk 3. `health` names each disk that has recently taken more than 0.5 s for a sync, and never suggests a recovery.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The `functions` tier: transaction functions read at replaced leaders, under all faults and while shards are split."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.simulation.faults import Fault

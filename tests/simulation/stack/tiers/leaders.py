@@ -8,8 +8,6 @@ Rank 3. Under writes, a node whose disk becomes slow loses its leaderships in ti
 Rank 4. No disk counts as slow for long after it has recovered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -12,8 +12,6 @@ B6. After the load, all replicas catch up at nearly the rate of their links.
 On a lossy link, the manual promises that rate only after a time of growth. B4 and B5 do not count that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

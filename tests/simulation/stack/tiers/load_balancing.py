@@ -13,8 +13,6 @@ Linearizable reads need a read index from the leader, so a slow leader delays th
 slow node, the reads are therefore serializable.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass

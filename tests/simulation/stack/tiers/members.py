@@ -3,8 +3,6 @@
 Every change moves every shard, so the plans have fewer shards and less load than those of the other tiers.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.simulation.faults import Fault

@@ -3,8 +3,6 @@
 Nodes count as dead after a few seconds, so ordinary crashes and partitions start repairs, which balancing then undoes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

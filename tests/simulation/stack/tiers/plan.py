@@ -1,7 +1,5 @@
 """The plan that a seed generates in the `stack` tiers: the nodes and their settings, the clients, and the faults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """The `recipes` tier: the SDK's recipes under all faults, while shards are split within their keys."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.simulation.faults import Fault

@@ -1,7 +1,5 @@
 """The `regions` tier: the plans of other tiers, with every node and every client in a site of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """One run of a `stack` tier: a cluster under load suffers faults, is healed, and must then recover in time."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext

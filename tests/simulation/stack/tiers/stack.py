@@ -1,7 +1,5 @@
 """The `stack` tier and its variants, which run complete nodes, SDK clients and the network on virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

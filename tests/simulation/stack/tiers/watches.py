@@ -3,8 +3,6 @@
 A run is too short and too small to reach the real limits of watches, so most plans lower some of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace

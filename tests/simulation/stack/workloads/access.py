@@ -9,8 +9,6 @@ U3  A node admits no request and sends no event under a token that has expired b
 U4  A node that has confirmed a grant denies no request under it, until a revocation is sent or the token expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field

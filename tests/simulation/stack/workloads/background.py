@@ -1,7 +1,5 @@
 """A background workload for scripted tests. It records every call and checks the history at the end."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from types import TracebackType

@@ -3,8 +3,6 @@
 A conditional transaction also increments a tally, so C14 detects one that was rejected but has had an effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from random import Random

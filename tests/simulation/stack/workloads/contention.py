@@ -13,8 +13,6 @@ therefore lead back through exactly the runs that were applied. Few plans leave 
 with a rush, in which the callers do not pause.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The low bits of every amount are 1, so the low bits of a counter are the number 
 high bits are random, so the difference between two results identifies the increments between them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The general workload: clients send all kinds of requests, and each call is checked against the decided order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import partial

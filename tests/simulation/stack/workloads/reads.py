@@ -8,8 +8,6 @@
   linearizable read never returns a revision whose compaction was acknowledged before the read began.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ shows that the sale was closed, and `OutOfBounds` also shows by which change. It
 operation in that state, and that state must have been current during the call.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from random import Random

@@ -4,8 +4,6 @@ Each shard's keys are checked against the commands that were decided for them (`
 read at a position must return the same rows, regardless of later splits.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from ostraka._protocol.position import Position

@@ -5,8 +5,6 @@ S1 to S4  A snapshot is atomic (1), causal (2), fresh (3) and in each client's o
 A snapshot is checked only if its read began after every shard had reached the feature level for snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
 from random import Random

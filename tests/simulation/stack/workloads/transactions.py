@@ -4,8 +4,6 @@ Registers are written but never deleted, so reads of them can be checked for ser
 keys are created and deleted, and only the witness checks them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """Converts transactions between their three forms: the model's, the SDK's, and that in a log entry."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, cast

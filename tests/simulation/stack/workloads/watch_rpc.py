@@ -1,7 +1,5 @@
 """A client of a node's Watch RPC, whose watches share the node's feeds. The SDK's watches do not use those."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress

@@ -4,8 +4,6 @@ The writes are puts, range deletes, cross-shard transactions, puts with leases t
 compactions. No value is put twice, so a value identifies its write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress

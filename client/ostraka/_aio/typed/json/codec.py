@@ -1,7 +1,5 @@
 """Converts between objects and JSON, and rejects a value that would not be read back as it was."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple

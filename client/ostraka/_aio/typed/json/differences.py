@@ -1,7 +1,5 @@
 """Finds the parts in which the stored content of two values differs."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Mapping, Set
 from datetime import datetime

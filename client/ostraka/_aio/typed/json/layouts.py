@@ -14,8 +14,6 @@ If a class with `extra="allow"` reads a value that has both keys, it keeps "tota
 *copy*, which `Layouts.drop_copies` removes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping, Set

@@ -1,7 +1,5 @@
 """Describes why a value cannot be written or read, without quoting the value, which may be a secret."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Mapping, Set

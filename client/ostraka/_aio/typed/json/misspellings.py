@@ -5,8 +5,6 @@ It is a *misspelling* if its object also lacks an optional field whose key diffe
 at most `EDITS_MAX` edits.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Set
 from typing import Any, Final, NamedTuple

@@ -11,8 +11,6 @@ A read records a `Part` for each object and container of its value. A write find
 An ambiguous write raises ValueError. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set

@@ -7,8 +7,6 @@ A *cut* is one state of the cluster in a backup file. Three optional steps have 
 - To *record* a cut is to update the cluster's last-backup metric.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

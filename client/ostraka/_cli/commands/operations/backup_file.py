@@ -1,7 +1,5 @@
 """The `backup` commands that only read a file, and need no cluster: `verify`, `info` and `query`."""
 
-from __future__ import annotations
-
 import csv
 import io
 import math

@@ -1,7 +1,5 @@
 """The `balance` command, which shows how the client-side load balancer distributes reads."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The `check` command, which compares the replicas of every shard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The commands that show or change nodes and shards: `members`, `shards`, `split` and `transfer-leader`."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterable, Iterator

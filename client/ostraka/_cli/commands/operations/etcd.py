@@ -1,7 +1,5 @@
 """The `etcd` commands, which enable etcd's API, show its state, and import the data of an etcd cluster."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Awaitable, Callable, Iterator

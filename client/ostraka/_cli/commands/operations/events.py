@@ -1,7 +1,5 @@
 """The `events` command, which lists and follows the cluster's event log."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

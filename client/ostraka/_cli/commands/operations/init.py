@@ -1,7 +1,5 @@
 """The `init` command, which forms a new cluster."""
 
-from __future__ import annotations
-
 import click
 
 from ostraka._cli.session import Session, pass_session

@@ -1,7 +1,5 @@
 """The `node` commands, which list, add, replace, remove and drain the nodes of a running cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import click

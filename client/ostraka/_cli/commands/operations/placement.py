@@ -1,7 +1,5 @@
 """The `placement` and `move` commands, which show and change the nodes that store each shard."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from typing import TYPE_CHECKING, Any

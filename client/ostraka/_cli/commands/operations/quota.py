@@ -1,7 +1,5 @@
 """The `quota` commands, which limit the size of key prefixes."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The `recover` command, which lets a cluster continue after it has permanently lost a quorum."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

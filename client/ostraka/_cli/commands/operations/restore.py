@@ -1,7 +1,5 @@
 """The `restore` command, which fills an empty cluster from a backup."""
 
-from __future__ import annotations
-
 import os
 from datetime import datetime
 from functools import partial

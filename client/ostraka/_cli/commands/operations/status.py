@@ -1,7 +1,5 @@
 """The `ping`, `status` and `health` commands, which report whether the cluster is healthy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from math import ceil
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The `top` command, which shows who causes the load of a cluster."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The `txns` and `txn-status` commands, which show unfinished cross-shard transactions and contended keys."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Sequence

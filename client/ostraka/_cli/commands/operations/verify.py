@@ -1,7 +1,5 @@
 """The `verify` command, which checks the guarantees with concurrent workloads."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The `access` commands, which set the mode of access control and explain its decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 

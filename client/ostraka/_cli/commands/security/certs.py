@@ -1,7 +1,5 @@
 """The `certs` command, which creates TLS certificates for a cluster that has no CA of its own."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from datetime import datetime

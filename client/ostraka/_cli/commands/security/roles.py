@@ -1,7 +1,5 @@
 """The `role` commands, which grant, revoke and show the permissions of roles."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

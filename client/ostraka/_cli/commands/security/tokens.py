@@ -1,7 +1,5 @@
 """The `token` commands, which create, list and revoke access tokens."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext

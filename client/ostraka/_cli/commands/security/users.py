@@ -1,7 +1,5 @@
 """The `user` commands, which add, edit, remove and show the users of access control."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any

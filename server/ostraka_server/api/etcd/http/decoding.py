@@ -3,8 +3,6 @@
 protobuf's `json_format` is not used. It cannot bound its work or yield to the event loop, and accepts invalid base64.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """Encodes responses as JSON in the way that etcd does, in pieces of bounded cost."""
 
-from __future__ import annotations
-
 import json
 from binascii import b2a_base64
 from collections.abc import Callable, Iterator, Mapping

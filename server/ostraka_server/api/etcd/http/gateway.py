@@ -1,7 +1,5 @@
 """Routes HTTP requests to the methods of etcd's API, and writes their results and errors as JSON."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping

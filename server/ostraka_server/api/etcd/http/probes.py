@@ -1,7 +1,5 @@
 """etcd's /version, /health, /livez and /readyz, which anyone may request. They reveal no key."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence

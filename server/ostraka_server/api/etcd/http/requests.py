@@ -1,7 +1,5 @@
 """Reads the requests of one call from the body of an HTTP request."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from http import HTTPStatus

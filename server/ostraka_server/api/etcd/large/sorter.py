@@ -1,7 +1,5 @@
 """Sorts the encoded rows of a large response in steps that are bounded in rows and in bytes."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import AsyncIterator, Iterator
 from itertools import islice

@@ -7,8 +7,6 @@ transaction's revision, if an earlier operation covers that key, or else at the 
 This keeps log entries and replies small, needs no feature level, and costs small requests nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from operator import itemgetter
 from typing import Any

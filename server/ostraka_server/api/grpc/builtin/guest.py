@@ -1,7 +1,5 @@
 """Shares the port of the engine with an HTTP server, which gets everything that is not gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Mapping

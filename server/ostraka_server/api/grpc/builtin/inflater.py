@@ -1,7 +1,5 @@
 """Decompresses a request in steps whose cost is known in advance."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

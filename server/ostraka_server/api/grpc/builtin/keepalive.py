@@ -1,7 +1,5 @@
 """Decides how long a silent client may take to respond to a ping."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Sizes the flow-control window of a stream of requests by the rate at which its handler reads them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX

@@ -1,7 +1,5 @@
 """Accepts the connections of a gRPC port, and holds what they share."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

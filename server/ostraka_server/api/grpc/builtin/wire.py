@@ -1,7 +1,5 @@
 """How gRPC represents metadata, deadlines, statuses and messages in HTTP/2 (PROTOCOL-HTTP2.md of the gRPC project)."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import struct

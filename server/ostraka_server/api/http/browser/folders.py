@@ -1,7 +1,5 @@
 """Describes one page of the keys and folders directly under a prefix, with the size and expiry of each key."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from hashlib import blake2s

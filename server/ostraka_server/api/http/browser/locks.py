@@ -3,8 +3,6 @@
 The viewer needs only the permission `monitor`, so no document contains the value of an election.
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 from collections import defaultdict

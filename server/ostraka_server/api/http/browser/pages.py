@@ -1,7 +1,5 @@
 """The paths of the data browser and of the locks, and the checks that precede every read."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial

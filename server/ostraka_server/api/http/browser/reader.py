@@ -1,7 +1,5 @@
 """Executes the reads of one HTTP request through the gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import Final

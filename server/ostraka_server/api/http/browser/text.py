@@ -1,7 +1,5 @@
 """Formats a key or the name of a queue for display, for a URL and for a shell."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from typing import Final

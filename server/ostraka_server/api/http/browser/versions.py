@@ -1,7 +1,5 @@
 """Describes one key: its current state, its retained versions, and its value at a revision."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from typing import Final
 

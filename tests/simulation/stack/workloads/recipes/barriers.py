@@ -4,8 +4,6 @@ R5  Each round has exactly N parties, all of which arrived before the first one 
     may count for one round, and a party that timed out or was cancelled counts for none. Tokens increase.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The state and the interface that the workloads of the `recipes` tier share."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Protocol

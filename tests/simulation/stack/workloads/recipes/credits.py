@@ -5,8 +5,6 @@ Q9  Each job is credited exactly once, even if its worker freezes or dies before
 Job N credits `BASE` ** N, so each digit of the balance counts the credits of one job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from contextlib import suppress

@@ -7,8 +7,6 @@ Q7  A put returns the id of the unfinished job with its deduplication key, and n
 Q8  A job that a transaction or an acknowledgement enqueues exists if and only if its other writes do, and only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, defaultdict

@@ -5,8 +5,6 @@ R6  After the faults have ended, every step ends, including those that wait with
 To add a workload, implement `context.Workload` and list it in `WORKLOADS`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

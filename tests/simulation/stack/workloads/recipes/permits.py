@@ -8,8 +8,6 @@ R4  No contender is admitted while earlier contenders that keep it out are still
 R1 and R4 rely on the clients' clocks, and are not checked if the plan distorts clocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field

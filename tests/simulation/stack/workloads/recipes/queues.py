@@ -9,8 +9,6 @@ Q9  A job is not delivered while another worker relies on a claim on it, unless 
 Most clients get their jobs from a node. The others claim them themselves, as the clients of earlier releases do.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field

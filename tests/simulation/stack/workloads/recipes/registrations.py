@@ -4,8 +4,6 @@ R7  After the faults have ended, each key of an open registration belongs to exa
     value. The others report that the key is taken. No other key remains.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
