@@ -8,6 +8,7 @@ import sys
 from ostraka._cli.exits import Exit
 from ostraka._util.extras import FOR_CLIENTS, FOR_NODES, missing
 from ostraka._util.init_process import exit_on_sigterm
+lazy from ostraka._cli.app import run
 
 STARTUP_OBJECTS_MAX = 200_000
 """Exceeds the number of objects that the imports create, so that a short command never collects garbage."""
@@ -26,7 +27,6 @@ def main() -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # Our own errors explain failed handshakes.
     exit_on_sigterm()
     _postpone_first_collection()
-    from ostraka._cli.app import run
 
     code = run()
     gc.freeze()  # Otherwise the exiting interpreter searches all imported modules for garbage, several times.

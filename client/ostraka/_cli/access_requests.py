@@ -5,7 +5,7 @@ token in `access.admin_token_file`, which only one node may accept.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
 import click
 
@@ -15,11 +15,8 @@ from ostraka._cli.output.console import warn
 from ostraka._cli.parameters import optional_bytes, stacked
 from ostraka._cli.session import Failure, Session
 from ostraka.v1.access_pb2 import ChangePolicyResponse, Role, User
-
-if TYPE_CHECKING:
-    from ostraka._aio.access import Access
-    from ostraka.aio import Client
-
+lazy from ostraka._aio.access import Access
+lazy from ostraka.aio import Client
 
 EXIT_CODES = """\b
 Exit codes:

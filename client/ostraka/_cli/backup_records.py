@@ -1,7 +1,6 @@
 """Reads a cut of a backup as the input of `load`."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import click
 
@@ -9,10 +8,8 @@ from ostraka._cli.formats.reader import Record
 from ostraka._cli.output.console import printable
 from ostraka._protocol.key_ranges import END_OF_KEYS, prefix_end
 from ostraka._util.unix_time import timestamp
-
-if TYPE_CHECKING:
-    from ostraka.backup.model import Cut
-    from ostraka.backup.reader import BackupReader
+lazy from ostraka.backup.model import Cut
+lazy from ostraka.backup.reader import BackupReader
 
 
 def backup_records(backup: BackupReader, cut: Cut, prefix: bytes) -> Iterator[Record]:

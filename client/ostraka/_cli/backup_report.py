@@ -4,7 +4,7 @@ import json
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ostraka._cli.backup_input import confirmation_text, cut_json, missing_json, warn_if_stale
 from ostraka._cli.output import phrases
@@ -14,9 +14,7 @@ from ostraka._cli.output.phrases import counted
 from ostraka._cli.session import Session
 from ostraka._util.clock import SystemWallClock
 from ostraka._util.unix_time import timestamp
-
-if TYPE_CHECKING:
-    from ostraka.backup.job import EstimatedExpiries, Result
+lazy from ostraka.backup.job import EstimatedExpiries, Result
 
 CLOCK_TOLERANCE_MS: Final = 60_000
 """The amount by which a cut's time may differ from this machine's clock without a warning."""

@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container, Seque
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from ostraka._cli.fences import Fences
 from ostraka._cli.formats.reader import Record
@@ -30,10 +29,8 @@ from ostraka._util.waiting import Backoff, Retry
 from ostraka.backup.model import TTL_MS_MAX, TTL_MS_MIN
 from ostraka.errors import NoSuchLease, OstrakaError, OutcomeUnknown, Permanent, PermissionDenied, Retryable
 from ostraka.txn import Put, absent
-
-if TYPE_CHECKING:
-    from ostraka._protocol.values import PutResult
-    from ostraka.aio import Client
+lazy from ostraka._protocol.values import PutResult
+lazy from ostraka.aio import Client
 
 CALLERS = 256  # The default number of pending records.
 CALLERS_SCALE_MAX = 12  # The factor by which it grows for a distant cluster. A stream can have 4,096 requests.

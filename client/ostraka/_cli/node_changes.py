@@ -7,7 +7,7 @@ A request only *records* a change, and the cluster then carries it out, even if 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import click
 
@@ -23,10 +23,8 @@ from ostraka._protocol.health.reports import groups_named
 from ostraka._util.clock import BootClock, Clock
 from ostraka.errors import ChangeIncomplete, OstrakaError
 from ostraka.v1.cluster_pb2 import Node
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
-    from ostraka.v1.cluster_pb2 import ChangeResponse, NodesResponse
+lazy from ostraka.aio import Client
+lazy from ostraka.v1.cluster_pb2 import ChangeResponse, NodesResponse
 
 STALLED_S = 3.0
 """A change that has made no progress for this time is displayed with its obstacle."""

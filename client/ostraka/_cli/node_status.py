@@ -2,15 +2,12 @@
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import TYPE_CHECKING
 
 from ostraka._protocol.health.reports import NodeStatus, reported_leaders
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 from ostraka.v1.cluster_pb2 import NodesResponse
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
-    from ostraka.v1.cluster_pb2 import Member, ShardsResponse, StatusResponse
+lazy from ostraka.aio import Client
+lazy from ostraka.v1.cluster_pb2 import Member, ShardsResponse, StatusResponse
 
 
 async def request_each(client: Client, members: Iterable[Member], timeout: float | None = None) -> list[NodeStatus]:

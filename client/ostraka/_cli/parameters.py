@@ -6,15 +6,13 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from typing import IO, TYPE_CHECKING, Any, BinaryIO, TypedDict
+from typing import IO, Any, BinaryIO, TypedDict
 
 import click
 
 from ostraka._util.parsing import durations, moments, paths
-
-if TYPE_CHECKING:
-    from ostraka._protocol.position import Position
-
+lazy from ostraka._protocol.codec import ttl_of
+lazy from ostraka._protocol.position import Position
 
 VALUE_BYTES_MAX = 8 * 1024 * 1024
 """The maximum size of a message to a node. The node's own limit, `limits.value_bytes_max`, is lower."""
@@ -83,8 +81,6 @@ class TimeToLive(Seconds):
     """A parameter type that converts a duration to seconds and checks that it is a valid TTL."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        from ostraka._protocol.codec import ttl_of  # Deferred so that --help does not have to import protobuf.
-
         with as_bad_parameter():
             return ttl_of(super().convert(value, param, ctx))
 
@@ -160,8 +156,6 @@ class _Revision(click.IntRange):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if isinstance(value, str) and value.strip().startswith("@"):
-            from ostraka._protocol.position import Position
-
             with as_bad_parameter():
                 return Position.parse(value.strip())
         try:

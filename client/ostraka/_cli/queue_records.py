@@ -9,15 +9,13 @@ import marshal
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import astuple
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
 
 from ostraka._cli.fences import Fences
 from ostraka._cli.formats.reader import Record
 from ostraka._protocol.recipe_keys import QUEUES
 from ostraka.errors import PermissionDenied
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 _COUNTER: Final = re.compile(QUEUES + rb"[^/]+/counter")
 _JOB: Final = re.compile(QUEUES + rb"[^/]+/(jobs|later|failed)/.*\d", re.DOTALL)

@@ -4,7 +4,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import asyncio
+lazy import logging
 
 import click
 
@@ -23,9 +25,10 @@ from ostraka._core.routing.endpoints import (
     with_scheme,
 )
 from ostraka._util.parsing.addresses import several
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka._cli.interrupts import interrupted_once
+lazy from ostraka._cli.unreachable import hint_if_unreachable
+lazy from ostraka.aio import Client
+lazy from ostraka.errors import AnswerLost, Fenced, OstrakaError, OutcomeUnknown, OutOfBounds, Retryable
 
 
 class Failure(click.ClickException):
@@ -38,8 +41,6 @@ class Failure(click.ClickException):
 
 def sdk_client(endpoints: list[str], timeout: float, **options: Any) -> Client:
     """Create an SDK client. The import is deferred because importing gRPC takes longer than most commands."""
-    from ostraka.aio import Client
-
     return Client(endpoints, timeout=timeout, **options)
 
 
@@ -65,12 +66,6 @@ class Session:
 
         If `work` reports outages itself, no hint about unreachable nodes is printed.
         """
-        import asyncio
-        import logging
-
-        from ostraka._cli.interrupts import interrupted_once
-        from ostraka._cli.unreachable import hint_if_unreachable
-        from ostraka.errors import Fenced, OstrakaError
 
         async def connected() -> T:
             with as_usage_error():
@@ -107,8 +102,6 @@ class Session:
 
 def exit_code_of(error: Exception) -> Exit:
     """Return the exit code for an SDK error."""
-    from ostraka.errors import AnswerLost, OutcomeUnknown, OutOfBounds, Retryable
-
     if isinstance(error, OutOfBounds):
         return Exit.CONDITION_FALSE
     if isinstance(error, OutcomeUnknown | AnswerLost):

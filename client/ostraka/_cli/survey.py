@@ -2,15 +2,12 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from ostraka._cli.node_status import request_each, request_states
 from ostraka._protocol.health.survey import Survey
 from ostraka.errors import Retryable
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
-    from ostraka.v1.cluster_pb2 import MembersResponse
+lazy from ostraka.aio import Client
+lazy from ostraka.v1.cluster_pb2 import MembersResponse
 
 
 async def survey(client: Client, timeout: Callable[[], float], known: MembersResponse | None = None) -> Survey:

@@ -6,7 +6,7 @@ The floor is kept in a file next to the dump, because the records of a dump must
 """
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -15,10 +15,8 @@ from ostraka._util.clock import SystemWallClock
 from ostraka._util.parsing.decoding import NotText, decoded
 from ostraka._util.parsing.numbers import TOKEN_FLOOR_LIMIT
 from ostraka.errors import PermissionDenied
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
-    from ostraka.backup.model import Cut
+lazy from ostraka.aio import Client
+lazy from ostraka.backup.model import Cut
 
 SUFFIX: Final = ".token-floor"
 

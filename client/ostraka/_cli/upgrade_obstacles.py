@@ -6,14 +6,12 @@ It sees only the running processes, so it cannot know whether their configuratio
 import asyncio
 from collections.abc import Iterable
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ostraka._protocol.certificate_names import NODE_NAME
 from ostraka.errors import OstrakaError
-
-if TYPE_CHECKING:
-    from ostraka._cli.session import Session
-    from ostraka._protocol.health.reports import NodeStatus
+lazy from ostraka._cli.session import Session
+lazy from ostraka._protocol.health.reports import NodeStatus
 
 CLOSED_LEVEL: Final = 17
 """The feature level of the first release that serves no strangers."""

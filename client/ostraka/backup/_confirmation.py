@@ -9,7 +9,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from ostraka._core.state.base import core_of
 from ostraka._protocol import row_hash
@@ -21,9 +21,7 @@ from ostraka.backup.model import Confirmation
 from ostraka.errors import OstrakaError, Retryable
 from ostraka.v1.check_pb2 import HashRangeResponse
 from ostraka.v1.cluster_pb2 import Node, Shard
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 SHARDS_AT_ONCE: Final = 16
 """The number of shards that are hashed concurrently."""

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from ostraka._core.state.base import core_of
 from ostraka._protocol import row_hash, row_sum
@@ -23,9 +23,7 @@ from ostraka.backup.job import BackupRejected, Job
 from ostraka.backup.model import Confirmation, Lease, Shard
 from ostraka.v1.backup_pb2 import HoldRequest
 from ostraka.v1.exchange_pb2 import Command
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 HANDOVER_HOLD: Final = 1
 """The id of the hold that a command leaves behind. All commands share it, so that such holds cannot accumulate."""

@@ -10,7 +10,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ostraka._core.state.base import core_of
 from ostraka._protocol.key_ranges import SMALLEST_KEY
@@ -21,9 +21,7 @@ from ostraka.errors import OstrakaError, Permanent
 from ostraka.v1.backup_pb2 import HoldRequest, HoldResponse
 from ostraka.v1.common_pb2 import Position as WirePosition
 from ostraka.v1.exchange_pb2 import Command
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 RENEW_INTERVAL_S: Final = 3.0
 """The time between two renewals, and the timeout of each. A new leader waits for several of them before it compacts."""

@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -33,9 +33,7 @@ from ostraka.backup._hold import Hold, held_cut, shard_starts, visit_shards
 from ostraka.errors import InvalidRequest
 from ostraka.v1 import backup_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 __all__ = [
     "Hold",

@@ -9,7 +9,7 @@ Example:
 import os
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ostraka._core.state.base import core_of
 from ostraka._protocol import row_hash
@@ -33,9 +33,7 @@ from ostraka.backup.job import BackupRejected, Job, Observer, Result, RunBlockin
 from ostraka.backup.model import Shard
 from ostraka.backup.reader import BackupReader
 from ostraka.errors import Compacted, OstrakaError
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 __all__ = ["create_backup", "create_stale_backup"]
 

@@ -5,7 +5,7 @@ import os
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from ostraka._core.state.base import core_of
 from ostraka._core.state.core import Core
@@ -17,9 +17,7 @@ from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import stored_rows, verify
 from ostraka.errors import OstrakaError, Retryable
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 __all__ = ["BackupRejected", "EstimatedExpiries", "Observer", "Result"]
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from ostraka._core.state.base import core_of
 from ostraka._protocol.wall_times import SKEW_MS_MAX
@@ -26,9 +26,7 @@ from ostraka.backup.job import Job, Observer, Result, RunBlocking, in_thread, re
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
 from ostraka.errors import Compacted
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 __all__ = ["NewBackupNeeded", "follow_backup", "update_backup"]
 

@@ -13,33 +13,14 @@ pytest finds the fixtures `ostraka_cluster`, `ostraka_client` and `ostraka_aio_c
 Exported names are imported on first use, because pytest imports this package in every run.
 """
 
-import importlib
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from ostraka.testing._cluster import Cluster
-    from ostraka.testing._errors import ClusterError
-    from ostraka.testing._jobs import run_jobs
-    from ostraka.testing._mixin import ClusterMixin
-    from ostraka.testing._node import Node
-    from ostraka.testing._redirection import real_clients
+lazy from ostraka.testing._cluster import Cluster
+lazy from ostraka.testing._errors import ClusterError
+lazy from ostraka.testing._jobs import run_jobs
+lazy from ostraka.testing._mixin import ClusterMixin
+lazy from ostraka.testing._node import Node
+lazy from ostraka.testing._redirection import real_clients
 
 __all__ = ["Cluster", "ClusterError", "ClusterMixin", "Node", "real_clients", "run_jobs"]
-
-_MODULES = {
-    "Cluster": "cluster",
-    "ClusterError": "errors",
-    "ClusterMixin": "mixin",
-    "Node": "node",
-    "real_clients": "redirection",
-    "run_jobs": "jobs",
-}
-
-
-def __getattr__(name: str) -> object:
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}._{_MODULES[name]}"), name)
 
 
 def __dir__() -> list[str]:

@@ -4,15 +4,14 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-if TYPE_CHECKING:
-    from ostraka import aio
-    from ostraka._blocking.client import Client
-    from ostraka.testing._cluster import Cluster
-    from ostraka.testing._pool import Pool
+lazy from ostraka import aio
+lazy from ostraka._blocking.client import Client
+lazy from ostraka.testing._cluster import Cluster
+lazy from ostraka.testing._pool import Pool
 
 __all__ = [
     "ostraka_aio_client",

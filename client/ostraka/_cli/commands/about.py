@@ -1,9 +1,11 @@
 """The `version` and `completion` commands."""
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 from ostraka._cli.output.console import write
 from ostraka._cli.session import Session, pass_session
+lazy import ostraka
 
 
 @click.command()
@@ -17,8 +19,6 @@ def version(session: Session) -> None:
     Example:
       ostraka version
     """
-    import ostraka
-
     session.print({"version": ostraka.__version__}, f"ostraka {ostraka.__version__}")
 
 
@@ -33,8 +33,6 @@ def completion(shell: str) -> None:
       eval "$(ostraka completion zsh)"               # in ~/.zshrc
       ostraka completion fish > ~/.config/fish/completions/ostraka.fish
     """
-    from click.shell_completion import get_completion_class
-
     root = click.get_current_context().find_root()
     script = get_completion_class(shell)
     assert script is not None

@@ -3,7 +3,7 @@
 import os
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -13,10 +13,10 @@ from ostraka._cli.output.console import key_line, printable, write, write_json, 
 from ostraka._cli.output.phrases import timestamp
 from ostraka._cli.output.printer import Note, write_report
 from ostraka._cli.session import Failure, Session, pass_session
-
-if TYPE_CHECKING:
-    from ostraka import KeyVersion, ListEntry
-    from ostraka.aio import Client
+lazy from ostraka import KeyVersion, ListEntry
+lazy from ostraka._aio.methods.browsing import version_walk
+lazy from ostraka._protocol.browse.iterators import Items
+lazy from ostraka.aio import Client
 
 TABLE_ROWS: Final = 100
 """A history is printed in tables of this many rows, so that it uses bounded memory and its output starts early."""
@@ -75,9 +75,6 @@ def history(session: Session, key: str, limit: int | None) -> None:
       ostraka history greeting
       ostraka history greeting --limit 2 --json
     """
-    from ostraka._aio.methods.browsing import version_walk
-    from ostraka._protocol.browse.iterators import Items  # These imports are too slow for --help.
-
     key_bytes = os.fsencode(key)
 
     async def print_versions(client: Client) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+lazy import fcntl
 
 import click
 from click.core import ParameterSource
@@ -44,6 +45,9 @@ from ostraka.testing._devcluster.plan import (
 from ostraka.testing._devcluster.ports import HOST, in_use, in_use_message
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.config.settings import variable_of
+lazy from ostraka._cli.dev.newcomer import start_pending
+lazy from ostraka._cli.dev.processes import Processes
+lazy from ostraka._cli.node_changes import Change, run_change
 
 START_OPTIONS = ("nodes", "replicas", "zones", "base_port", "split_at", "tls", "etcd")
 """The options that cannot be combined with --add-node or --replace-node."""
@@ -195,9 +199,6 @@ def _nodes_to_start(data_dir: Path, count: int) -> tuple[Sequence[str], int | No
 
 def _change_running(data_dir: Path, wiped: str | None, *, pending: bool) -> int:
     """Add a node to the cluster that another `ostraka dev` runs, or wipe and replace the node `wiped`."""
-    from ostraka._cli.dev.newcomer import start_pending  # These imports are too slow for --help.
-    from ostraka._cli.node_changes import Change, run_change
-
     context = click.get_current_context()
     given = [name for name in START_OPTIONS if context.get_parameter_source(name) is not ParameterSource.DEFAULT]
     if given:
@@ -256,7 +257,6 @@ def run_cluster(
 
     `base_port` applies to nodes that are added later. `founders` is None unless the cluster's nodes have changed.
     """
-    from ostraka._cli.dev.processes import Processes  # Windows lacks what it needs, but `--help` imports this module.
 
     def certify(certs: Path, names: Sequence[str]) -> None:
         create_certificates(certs, [Subject(name) for name in names])
@@ -371,8 +371,6 @@ def _program() -> str:
 @contextmanager
 def _locked(directory: Path, problem: str) -> Iterator[None]:
     """Lock a directory, or report `problem` if another process has locked it."""
-    import fcntl  # Windows lacks it, but `--help` imports this module.
-
     directory.mkdir(parents=True, exist_ok=True)
     descriptor = os.open(directory, os.O_RDONLY)
     try:

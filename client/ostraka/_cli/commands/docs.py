@@ -11,6 +11,7 @@ from ostraka._cli.manual_search import search, words_of
 from ostraka._cli.output.console import write, write_json
 from ostraka._cli.output.printer import Note, Table
 from ostraka._cli.session import Failure, Session, pass_session
+lazy from ostraka._cli.output.markdown import show
 
 TERMINAL_MATCHES: Final = 15
 
@@ -99,8 +100,6 @@ def _show_page(session: Session, manual: Manual, reference: str) -> None:
     if session.json:
         write_json({"page": page.name, "title": page.title(), "text": text})
     elif sys.stdout.isatty():
-        from ostraka._cli.output.markdown import show
-
         show(text.replace("](#", f"]({page.name}#"))  # A link within the page gets a target that this command accepts.
     else:
         write(text.encode())

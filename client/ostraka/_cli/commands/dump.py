@@ -9,7 +9,8 @@ from contextlib import suppress
 from datetime import datetime
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, NamedTuple
+from typing import BinaryIO, NamedTuple
+lazy import asyncio
 
 import click
 
@@ -22,9 +23,14 @@ from ostraka._cli.output.progress import progress
 from ostraka._cli.parameters import PathType, at_option, optional_bytes
 from ostraka._cli.session import Session, pass_session
 from ostraka._protocol.recipe_keys import is_holder_key
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka._cli.interrupts import in_daemon_thread
+lazy from ostraka._core.calls.pacing import pacer_for
+lazy from ostraka._core.calls.scan import wire_pages
+lazy from ostraka._core.state.base import core_of
+lazy from ostraka._protocol.pacing import growing
+lazy from ostraka.aio import Client
+lazy from ostraka.backup._hold import held_cut
+lazy from ostraka.backup.model import TTL_MS_MAX
 
 TTL_READS_MAX = 128
 """The number of keys whose remaining time is read concurrently from a nearby cluster."""
@@ -143,9 +149,6 @@ async def _write_records(
     client: Client, out: BinaryIO, prefix: bytes | None, at: datetime | None, *, keep_ttl: bool
 ) -> _Dumped:
     """Write the keys with a prefix as they are now, or as they were at the time `at`."""
-    from ostraka._core.calls.scan import wire_pages
-    from ostraka.backup._hold import held_cut
-
     past = None if at is None else await client.position(at=at)
 
     # Counting the keys takes time and is needed only for the progress bar.
@@ -183,10 +186,6 @@ class _TtlReader:
     """
 
     def __init__(self, client: Client) -> None:
-        from ostraka._core.calls.pacing import pacer_for
-        from ostraka._core.state.base import core_of
-        from ostraka._protocol.pacing import growing
-
         core = core_of(client)
         self._client = client
         self._pacer = pacer_for(lambda: core.caller, core.clock, core.timeout)
@@ -194,8 +193,6 @@ class _TtlReader:
 
     async def remaining_ms(self, keys: Sequence[bytes]) -> dict[bytes, int]:
         """Return the time that each key has left. It is 0 if the key is gone, and absent if it has become permanent."""
-        from ostraka.backup.model import TTL_MS_MAX
-
         remaining: dict[bytes, int] = {}
         unread = iter(keys)
         while batch := list(islice(unread, int(self._batch_limit.size))):
@@ -209,8 +206,6 @@ class _TtlReader:
 
     async def _read_batch(self, keys: Sequence[bytes]) -> Sequence[float | None]:
         """Return the result of `Client.ttl` for each key, and let the pacer adjust the size of the next batch."""
-        import asyncio
-
         began = self._pacer.clock.now()
         ttls = await asyncio.gather(*map(self._client.ttl, keys))
         limit_and_usage = (self._batch_limit, len(keys))
@@ -220,7 +215,6 @@ class _TtlReader:
 
 async def _write(out: BinaryIO, data: bytes) -> None:
     """Write `data`. A pipe is written to in a thread, so that the hold is still renewed while its reader is slow."""
-    from ostraka._cli.interrupts import in_daemon_thread
 
     def write_unbuffered() -> None:  # A blocked thread must not have the buffer's lock when the interpreter exits.
         left = memoryview(data)

@@ -1,16 +1,14 @@
 """The commands for past versions of keys: `position` names a point in time, and `compact` discards old versions."""
 
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 import click
 
 from ostraka._cli.parameters import REVISION, at_option
 from ostraka._cli.session import Session, pass_session
-
-if TYPE_CHECKING:
-    from ostraka._protocol.position import Position
-    from ostraka.aio import Client
+lazy from ostraka._aio.methods.admin import compact_all
+lazy from ostraka._protocol.position import Position
+lazy from ostraka.aio import Client
 
 
 @click.command()
@@ -74,6 +72,4 @@ def compact(session: Session, revision: int | Position | None, is_all: bool) -> 
 
 
 async def _compact_all(client: Client) -> None:
-    from ostraka._aio.methods.admin import compact_all
-
     await compact_all(client, await client.position())

@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, BinaryIO, TypedDict, Unpack
+from typing import Any, BinaryIO, TypedDict, Unpack
 
 import click
 
@@ -26,11 +26,11 @@ from ostraka._cli.parameters import (
     value_parameters,
 )
 from ostraka._cli.session import Failure, Session, pass_session
-
-if TYPE_CHECKING:
-    from ostraka._protocol.codec import SortBy
-    from ostraka._protocol.values import DeleteResult, KeyValue
-    from ostraka.aio import Client
+lazy from ostraka._core.calls.paged_delete import delete_in_pages
+lazy from ostraka._protocol.codec import SortBy, key_range
+lazy from ostraka._protocol.values import DeleteResult, KeyValue
+lazy from ostraka.aio import Client
+lazy from ostraka.errors import TooLarge
 
 TABLE_ROWS = 1000
 """A range is printed in tables of this many rows, so that it uses bounded memory and its output starts early."""
@@ -420,8 +420,6 @@ def delete(
 
 async def _delete(client: Client, span: Span, prev: bool, fence: Fences, condition: dict[str, Any]) -> DeleteResult:
     """Delete a key or range atomically. If a range is too large, the error suggests --paged."""
-    from ostraka.errors import TooLarge
-
     try:
         return await client.delete(
             span["start"], end=span["end"], prefix=span["prefix"], prev=prev, fence=fence, **condition
@@ -439,9 +437,6 @@ async def _delete(client: Client, span: Span, prev: bool, fence: Fences, conditi
 
 async def _delete_paged(client: Client, span: Span, fence: Fences) -> DeleteResult:
     """Delete a range in pages. If it stops early, report how many keys are known to be deleted."""
-    from ostraka._core.calls.paged_delete import delete_in_pages
-    from ostraka._protocol.codec import key_range
-
     deleted = 0
     try:
         with progress("del", None, "keys", calls_per_update=1) as advance:

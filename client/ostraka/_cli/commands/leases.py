@@ -1,7 +1,5 @@
 """The `lease` commands, which grant, renew, revoke and list leases."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from ostraka._cli.exits import Exit
@@ -11,10 +9,8 @@ from ostraka._cli.output.phrases import seconds
 from ostraka._cli.output.printer import Table
 from ostraka._cli.parameters import LEASE_ID, TimeToLive
 from ostraka._cli.session import Session, pass_session
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
-    from ostraka.v1.lease_pb2 import LeaseInfo
+lazy from ostraka.aio import Client
+lazy from ostraka.v1.lease_pb2 import LeaseInfo
 
 COLUMNS = ("LEASE", "TTL", "LEFT", "OWNER", "LOCK", "KEYS")
 KEYS_SHOWN = 3

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
-from typing import TYPE_CHECKING, Any, BinaryIO, get_args
+from typing import Any, BinaryIO, get_args
 
 import click
 
@@ -47,9 +47,7 @@ from ostraka.backup._database import ETCD_MAGIC, ETCD_SNAPSHOT, MAGIC
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
 from ostraka.errors import PermissionDenied
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 # The limits on one page of the reader thread.
 PAGE_RECORDS = 1024

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import Any, TypedDict
 
 import click
 
@@ -30,11 +30,9 @@ from ostraka._protocol.codec import owner_name
 from ostraka._protocol.recipe_names import recipe_prefix
 from ostraka._util.clock import BootClock
 from ostraka.errors import LockError, OstrakaError
-
-if TYPE_CHECKING:
-    from ostraka._aio.locks.lock import BaseLock
-    from ostraka.aio import Client
-    from ostraka.v1.lock_pb2 import LockInfo, LockOwner
+lazy from ostraka._aio.locks.lock import BaseLock, acquisition_failure, valid_until
+lazy from ostraka.aio import Client
+lazy from ostraka.v1.lock_pb2 import LockInfo, LockOwner
 
 
 def _valid_utf8(context: click.Context, parameter: click.Parameter, text: str) -> str:
@@ -250,8 +248,6 @@ def _run_with_lock(
     Only an election can have no command, and it then leads until it is interrupted. Raises Failure if the lock is
     not acquired in time, or is lost.
     """
-    from ostraka._aio.locks.lock import valid_until  # `--help` does not need to load this module.
-
     name = target.name
     wait = options.wait
     lost = asyncio.Event()
@@ -299,8 +295,6 @@ def _reporting_outages(client: Client, wanted: BaseLock, key: bytes) -> Abstract
 
     An outage means that the shard serves no reads, or rejects the request to acquire the lock.
     """
-    from ostraka._aio.locks.lock import acquisition_failure  # `--help` does not need to load this module.
-
     probe = probe_of(key, has_credentials=True)  # This form needs no permission, and returns no value.
 
     async def check(timeout: float) -> None:

@@ -4,7 +4,7 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from datetime import datetime
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
 
 import click
 
@@ -26,11 +26,14 @@ from ostraka._cli.parameters import (
 )
 from ostraka._cli.session import Failure, Session, exit_code_of, pass_session
 from ostraka._util.phrases import counted, duration
-
-if TYPE_CHECKING:
-    from ostraka._aio.queue.inspection import Inspector, JobInfo, QueueStats, State
-    from ostraka.aio import Client
-
+lazy from ostraka._aio.queue import inspection as queue_inspection
+lazy from ostraka._aio.queue.inspection import Inspector, JobInfo, QueueStats, State
+lazy from ostraka._aio.queue.worker import StuckHandlers
+lazy from ostraka._cli.work import environment
+lazy from ostraka._cli.work.application import Application
+lazy from ostraka._cli.work.runner import Runner, configure_logging
+lazy from ostraka.aio import Client
+lazy from ostraka.errors import OstrakaError
 
 JOB_ID = click.IntRange(1, 2**63 - 1)
 VALUE_BYTES_SHOWN = 60
@@ -170,9 +173,6 @@ def work(
       ostraka queue work emails tasks:send_email --concurrency 8 --time-limit 1m
       ostraka queue work urgent bulk tasks:send_email
     """
-    from ostraka._cli.work import environment
-    from ostraka._cli.work.application import Application
-
     # The application may create clients while it is imported, so the global options are exported before that.
     given_options = environment.given_options()
     variables = environment.variables_of(session, given_options)
@@ -180,10 +180,6 @@ def work(
     application = Application.load(function, value_type)
 
     # These imports follow that of the application, which may patch the standard library.
-    from ostraka._aio.queue.worker import StuckHandlers
-    from ostraka._cli.work.runner import Runner, configure_logging
-    from ostraka.errors import OstrakaError
-
     configure_logging(verbose=verbose)
     # The command line turns a backoff or a limit off with 0, and the SDK with None.
     queue_options = {
@@ -241,7 +237,6 @@ def list_queues(session: Session, names: Sequence[str]) -> None:
     OLDEST is the time since the oldest unfinished job became due. Without a NAME, the user needs the permission to
     read _recipes/queue/.
     """
-    from ostraka._aio.queue import inspection as queue_inspection
 
     async def count(client: Client) -> list[tuple[bytes, QueueStats]]:
         chosen = [os.fsencode(name) for name in names] or await queue_inspection.names(client)
@@ -360,8 +355,6 @@ def purge(session: Session, name: str, ids: Sequence[int], state: State | None) 
 
 def _run_on_queue[T](session: Session, name: str, label: str, work: Callable[[Inspector], Awaitable[T]]) -> T:
     """Run `work` on a queue, with a progress bar."""
-    from ostraka._aio.queue.inspection import Inspector
-
     with progress(label, None, "jobs", calls_per_update=1) as advance:
         return session.run(lambda client: work(Inspector(client, os.fsencode(name), advance)))
 

@@ -3,6 +3,7 @@
 import os
 from functools import partial
 from pathlib import Path
+lazy import logging
 
 import click
 
@@ -13,6 +14,9 @@ from ostraka._cli.session import Failure
 from ostraka._util.extras import unable_to_run_nodes
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.config.settings import Setting
+lazy from ostraka_server.__main__ import run
+lazy from ostraka_server.node import preflight
+lazy from ostraka_server.node.rechecks import ConfigFile
 
 
 def _option(setting: Setting) -> click.Option:
@@ -36,17 +40,10 @@ def _serve(config: Path | None, check: bool, **flags: str | None) -> int:
         raise click.UsageError(str(error)) from error
     if check:
         return _check(node)
-    from ostraka_server.__main__ import run
-    from ostraka_server.node.rechecks import ConfigFile
-
     return run(node, None if config is None else ConfigFile(config, load))
 
 
 def _check(config: Config) -> int:
-    import logging
-
-    from ostraka_server.node import preflight
-
     logging.getLogger("ostraka").addHandler(logging.NullHandler())  # The result repeats what the checks would log.
     errors, warnings = preflight.check(config)
     for warning in warnings:

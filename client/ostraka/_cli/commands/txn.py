@@ -1,6 +1,6 @@
 """The `txn` command, which reads a conditional transaction from text and runs it."""
 
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
 
 import click
 
@@ -16,9 +16,8 @@ from ostraka._cli.txn_syntax.tokens import BadLine, as_bytes, as_text
 from ostraka._protocol.values import DeleteResult, KeyValue, PutResult
 from ostraka._util.parsing.decoding import NotText, decoded
 from ostraka.txn import Count, Expire, Increment, Operation, RangeResult, TxnResult
-
-if TYPE_CHECKING:
-    from ostraka._protocol.values import Result
+lazy from ostraka._protocol.values import Result
+lazy from ostraka.txn import Txn
 
 
 @click.command()
@@ -74,11 +73,8 @@ def txn(session: Session, file: BinaryIO, fence: Fences) -> None:
     if parser.otherwise and not parser.compares:
         note("Note: the transaction has no compares, so the `otherwise` operations will never run")
 
-    if are_inherited():
-        from ostraka.txn import Txn  # `--help` does not need to load this module.
-
-        if not Txn(then=parser.then, otherwise=parser.otherwise).writes:
-            fence = None
+    if are_inherited() and not Txn(then=parser.then, otherwise=parser.otherwise).writes:
+        fence = None
 
     result = session.run(
         lambda client: client.txn(parser.compares, then=parser.then, otherwise=parser.otherwise, fence=fence)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import click
 
@@ -22,12 +22,10 @@ from ostraka._cli.process.signals import Signals
 from ostraka._cli.session import Failure, Session, pass_session
 from ostraka._core.state.base import core_of
 from ostraka.errors import Compacted
-
-if TYPE_CHECKING:
-    from ostraka._aio.watches.watch import Watch
-    from ostraka._protocol.position import Position
-    from ostraka._protocol.values import Event
-    from ostraka.aio import Client
+lazy from ostraka._aio.watches.watch import Watch
+lazy from ostraka._protocol.position import Position
+lazy from ostraka._protocol.values import Event
+lazy from ostraka.aio import Client
 
 CHECK_INTERVAL_S = 0.5
 """The interval at which a waiting watch notes its position, and checks that its output still has a reader."""

@@ -1,7 +1,6 @@
 """Starts a node with an empty data directory in a running development cluster, and waits until it is pending."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ostraka._cli.dev.control import Request, send
 from ostraka._cli.exits import Exit
@@ -9,10 +8,8 @@ from ostraka._cli.session import Failure
 from ostraka._protocol.health.reports import admitted, groups_named
 from ostraka._util.waiting import until
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ShardsResponse
-
-if TYPE_CHECKING:
-    from ostraka._util.clock import Clock
-    from ostraka.aio import Client
+lazy from ostraka._util.clock import Clock
+lazy from ostraka.aio import Client
 
 POLL_S = 0.1
 DIRECTORY_S = 5.0

@@ -7,7 +7,7 @@ with the first. It does not judge free disk space, but reports the size of the d
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import ceil
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from ostraka._cli.etcd_import.connection import Etcd, SourceError, SourceUnavailable
 from ostraka._cli.etcd_import.importer import ImportRejected, Shard, Show, StepProgress, not_empty_error
@@ -16,9 +16,7 @@ from ostraka._cli.etcd_import.source import Source
 from ostraka._core.state.base import core_of
 from ostraka._protocol.etcd_prefix import DEFAULT_PREFIX
 from ostraka.backup._restore_steps import Steps
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 STORED_ROWS_PER_S: Final = 15_000
 STORED_BYTES_PER_S: Final = 15 << 20

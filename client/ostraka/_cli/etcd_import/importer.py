@@ -6,7 +6,7 @@ During an import, the shard is *closed*: it rejects all requests except the step
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, closing, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from ostraka._cli.etcd_import.connection import Etcd, SourceError
 from ostraka._cli.etcd_import.sizes import Sizes
@@ -24,9 +24,7 @@ from ostraka.backup.model import TTL_MS_MIN, Lease
 from ostraka.errors import OstrakaError, Permanent, Retryable
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.restore_pb2 import RestoreFinishRequest, RestoreResetRequest, RestoreResponse
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 REVISION_GAP: Final = 1_000_000
 """The number of revisions that are skipped. It exceeds those that etcd can still use for the expiry of its leases."""

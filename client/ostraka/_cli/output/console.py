@@ -11,6 +11,7 @@ import click
 
 from ostraka._cli.formats.records import encode_json
 from ostraka._util.parsing.text import CONTROL_CLASS
+lazy from ostraka._cli.output.table import Column, aligned, fitted
 
 _CONTROL = re.compile(CONTROL_CLASS)
 _CONTROL_IN_LINES = re.compile(rf"(?!\r?\n|\t){CONTROL_CLASS}")
@@ -100,8 +101,6 @@ def write_table(
     An address that fits the terminal is never broken. Before any cell is wrapped, the `optional` columns are left out,
     in that order. A file or pipe receives all columns, and no heading if the table `is_continued` from an earlier call.
     """
-    from ostraka._cli.output.table import Column, aligned, fitted
-
     rows = list(rows)
     table = []
     for index, name in enumerate(columns):

@@ -1,15 +1,12 @@
 """Formats the events of a watch as lines of text or JSON."""
 
 import sys
-from typing import TYPE_CHECKING
 
 from ostraka._cli.formats.records import encode_json, text_fields
 from ostraka._cli.output.console import escape_json, printable
 from ostraka._cli.output.key_values import document
-
-if TYPE_CHECKING:
-    from ostraka._protocol.position import Position
-    from ostraka._protocol.values import Event
+lazy from ostraka._protocol.position import Position
+lazy from ostraka._protocol.values import Event
 
 
 def text_line(event: Event) -> bytes:

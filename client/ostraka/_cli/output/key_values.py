@@ -1,14 +1,11 @@
 """Formats keys, values and their metadata as tables and as JSON."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from ostraka._cli.formats.records import text_fields
 from ostraka._cli.output.console import printable
 from ostraka._cli.output.printer import Table
-
-if TYPE_CHECKING:
-    from ostraka._protocol.values import KeyValue
+lazy from ostraka._protocol.values import KeyValue
 
 COLUMNS = ("KEY", "VALUE", "VERSION", "MOD REVISION", "CREATE REVISION")
 

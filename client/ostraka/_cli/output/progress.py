@@ -3,12 +3,13 @@
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
+lazy from rich.table import Column
 
 from ostraka._cli.output.console import note, printable
-
-if TYPE_CHECKING:
-    from ostraka._util.clock import Clock
+lazy from ostraka._util.clock import Clock
 
 # Updating the bar costs about as much as a put, so updates are batched.
 CALLS_PER_UPDATE = 256
@@ -30,9 +31,6 @@ def progress(
     if not sys.stderr.isatty():
         yield lambda done: None
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
-
     columns = (TextColumn(label), BarColumn(), TaskProgressColumn(), TextColumn(f"{{task.completed:,.0f}} {unit}"))
     with Progress(*columns, TimeElapsedColumn(), console=Console(stderr=True)) as bar:
         task = bar.add_task(label, total=total)
@@ -62,10 +60,6 @@ def status_display(clock: Clock) -> Iterator[Callable[[float, str], None]]:
     if not sys.stderr.isatty():
         yield _StatusLines(clock).show
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
-    from rich.table import Column
-
     state = TextColumn("{task.description}", markup=False, table_column=Column(ratio=1))
     columns = (BarColumn(20), TaskProgressColumn(), TimeElapsedColumn(), state)
     with Progress(*columns, console=Console(stderr=True), expand=True, refresh_per_second=5) as bar:

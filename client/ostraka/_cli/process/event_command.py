@@ -14,17 +14,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
-from typing import TYPE_CHECKING
 
 from ostraka._cli.process.child import PolledChild
 from ostraka._cli.process.guarded_command import Guard, GuardedCommand, StopPolicy, report_start_error
 from ostraka._cli.process.signals import Signals
 from ostraka._cli.process.subreaper import original_environment
 from ostraka._util.clock import BootClock
-
-if TYPE_CHECKING:
-    from ostraka._protocol.position import Position
-    from ostraka._protocol.values import Event
+lazy from ostraka._protocol.position import Position
+lazy from ostraka._protocol.values import Event
 
 VARIABLE_PREFIX = "OSTRAKA_EVENT_"
 _POLICY = StopPolicy(kill_after=5.0, leave_background=True)

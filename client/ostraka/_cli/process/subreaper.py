@@ -27,6 +27,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+lazy import ctypes
 
 from ostraka._cli.process.tree import ProcessTree, read_proc
 
@@ -100,8 +101,6 @@ def main() -> None:
     """Run the subreaper process: start the command given in `sys.argv`, and report on it until its descendants exit."""
     if sys.platform != "linux":
         raise NotImplementedError("the subreaper process of `ostraka lock` requires Linux; check is_available() first")
-    import ctypes
-
     _, parent_text, report_text, deadlines_text, blocked, *command = sys.argv  # `command_line` builds these arguments.
     parent_pid = int(parent_text)
     report_fd = int(report_text)

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
+lazy import fcntl
 
 from ostraka._cli.exits import Exit
 from ostraka._cli.output.console import warn
@@ -159,6 +160,4 @@ def _reason_to_keep(location: Location, backup: Backup, orders: Sequence[Sequenc
 def _lock(descriptor: int) -> None:
     """Lock a file until it is closed. Raises BlockingIOError if another process has locked it."""
     if sys.platform != "win32":  # Windows must be able to import every module, but the command rejects it.
-        import fcntl
-
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

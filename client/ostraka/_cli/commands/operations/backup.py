@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final
+from typing import BinaryIO, Final
 
 import click
 from click.core import ParameterSource
@@ -40,11 +40,13 @@ from ostraka._util.clock import SystemWallClock
 from ostraka._util.unix_time import datetime_of
 from ostraka.backup.model import Cut
 from ostraka.errors import OstrakaError
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
-    from ostraka.backup.job import Observer, Result
-
+lazy from ostraka._cli.rotation.locations import Directory, Remote
+lazy from ostraka._cli.rotation.run import Rotation
+lazy from ostraka.aio import Client
+lazy from ostraka.backup._confirmation import BackupContradicted
+lazy from ostraka.backup.create import create_backup, create_stale_backup
+lazy from ostraka.backup.job import BackupRejected, Observer, Result, record
+lazy from ostraka.backup.update import INTERVAL_S_MAX, follow_backup, update_backup
 
 COMPRESSED_SUFFIXES: Final = (".gz", ".tgz", ".zst", ".xz", ".bz2", ".lz4", ".zip")
 STDERR_DESCRIPTOR: Final = 2
@@ -172,8 +174,6 @@ def create(
 
 
 def _create(session: Session, file: Path, options: _CreateOptions, *, should_record: bool) -> Result:
-    from ostraka.backup.create import create_backup, create_stale_backup
-
     async def creating(client: Client) -> Result:
         # Counting the keys takes time and is needed only for the progress bar.
         total = await client.count() if sys.stderr.isatty() and not options.stale else None
@@ -207,8 +207,6 @@ def _record(session: Session, result: Result) -> Result:
 
     A backup that is uploaded, streamed or moved must count only once it has reached its destination.
     """
-    from ostraka.backup.job import record
-
     return session.run(lambda client: record(client, result), reports_outages=True)
 
 
@@ -303,9 +301,6 @@ def rotate(
       ostraka backup rotate backups --keep 7
       ostraka backup rotate backups --keep 7 --remote s3:bucket/shop
     """
-    from ostraka._cli.rotation.locations import Directory, Remote
-    from ostraka._cli.rotation.run import Rotation
-
     if os.name != "posix":
         raise click.UsageError("this command is not available on Windows; schedule `ostraka backup create` instead")
     if remote and ":" not in remote and not remote.startswith("/"):  # rclone would take it for a relative path.
@@ -380,8 +375,6 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
       ostraka backup update shop.db
       ostraka backup update shop.db --follow --interval 10s
     """
-    from ostraka.backup.update import INTERVAL_S_MAX, follow_backup, update_backup
-
     if not follow and click.get_current_context().get_parameter_source("interval") is not ParameterSource.DEFAULT:
         raise click.UsageError("--interval requires --follow")
     if interval > INTERVAL_S_MAX:
@@ -450,9 +443,6 @@ def _run[T](session: Session, work: Callable[[Client], Awaitable[T]], *, runs_un
 
 @contextmanager
 def _explaining_rejection() -> Iterator[None]:
-    from ostraka.backup._confirmation import BackupContradicted  # These imports are too slow for `backup info`.
-    from ostraka.backup.job import BackupRejected
-
     try:
         yield
     except BackupRejected as error:
@@ -461,8 +451,6 @@ def _explaining_rejection() -> Iterator[None]:
 
 def _observer(advance: Callable[[int], None], before_verifying: Callable[[], object] = lambda: None) -> Observer:
     """Return an observer that shows progress, and reports each outage and replacement once on standard error."""
-    from ostraka.backup.job import Observer
-
     outages = OutageReport()
     reported = set[str]()
 

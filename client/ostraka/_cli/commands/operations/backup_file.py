@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -37,11 +36,10 @@ from ostraka._util.clock import SystemWallClock
 from ostraka._util.unix_time import timestamp
 from ostraka.backup.errors import BackupFileError
 from ostraka.v1.common_pb2 import Position as Wire
-
-if TYPE_CHECKING:
-    from ostraka.backup.model import Cut
-    from ostraka.backup.query import Page, Value
-    from ostraka.backup.reader import BackupReader
+lazy from ostraka.backup.model import Cut
+lazy from ostraka.backup.query import InvalidQuery, Page, Value
+lazy from ostraka.backup.query import query as run_query
+lazy from ostraka.backup.reader import BackupReader
 
 LISTED_CUTS = 10
 
@@ -207,9 +205,6 @@ def query(
       ostraka backup query shop.db "select * from changes where key = :key" -p key orders/17
       ostraka backup query shop.db "select key, value ->> 'total' as total from kv_text" --csv
     """
-    from ostraka.backup.query import InvalidQuery
-    from ostraka.backup.query import query as run_query
-
     if as_csv and session.json:
         raise click.UsageError("--csv and --json cannot be combined")
     if raw and not as_csv:

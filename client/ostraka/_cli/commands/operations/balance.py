@@ -6,7 +6,7 @@ import itertools
 import math
 import sys
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -18,10 +18,8 @@ from ostraka._core.routing.endpoints import BALANCERS, balancing_from_env
 from ostraka._protocol.key_ranges import SMALLEST_KEY
 from ostraka._util.clock import BootClock
 from ostraka.errors import OstrakaError
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
-    from ostraka.balancing import EndpointState
+lazy from ostraka.aio import Client
+lazy from ostraka.balancing import EndpointState
 
 COLUMNS = ("ENDPOINT", "NODE", "STATE", "READS/S", "SHARE", "LATENCY", "LOAD", "EJECTED", "WHY")
 KEY = SMALLEST_KEY

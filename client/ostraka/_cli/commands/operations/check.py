@@ -1,7 +1,6 @@
 """The `check` command, which compares the replicas of every shard."""
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 import click
 
@@ -17,9 +16,7 @@ from ostraka._protocol.etcd_prefix import how_to_resume
 from ostraka.backup._replica_checks import ShardCheck, check_shards
 from ostraka.errors import OstrakaError
 from ostraka.v1.check_pb2 import ComparedReplica
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 SCRUB_SHARE = 0.9
 """The approximate share of its time that the check of a large shard spends on verifying the values."""

@@ -3,7 +3,7 @@
 import os
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -15,9 +15,7 @@ from ostraka._cli.output.phrases import numbers
 from ostraka._cli.output.printer import Note, Table
 from ostraka._cli.session import Session, pass_session
 from ostraka._protocol.health.reports import by_name, has_only_voters
-
-if TYPE_CHECKING:
-    from ostraka.v1.cluster_pb2 import Member, Node, Shard, ShardMove, StatusResponse
+lazy from ostraka.v1.cluster_pb2 import Member, Node, Shard, ShardMove, StatusResponse
 
 MEMBER_COLUMNS = ("NODE", "CLIENTS", "REPLICAS", "HTTP", "STATE", "GROUP:REPLICA")
 SHARD_COLUMNS = (

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
 
 import click
 
@@ -18,13 +18,16 @@ from ostraka._cli.parameters import FileType, PathType, as_usage_error
 from ostraka._cli.session import Failure, Session, pass_session
 from ostraka._protocol.etcd_prefix import DEFAULT_PREFIX
 from ostraka._util.phrases import counted, duration
-
-if TYPE_CHECKING:
-    from ostraka._cli.etcd_import.check import Checked
-    from ostraka._cli.etcd_import.connection import Login
-    from ostraka._cli.etcd_import.importer import Show
-    from ostraka.aio import Client
-    from ostraka.v1.cluster_pb2 import EtcdStatusResponse
+lazy from ostraka._cli.etcd_import.check import Checked, check_import
+lazy from ostraka._cli.etcd_import.connection import Etcd, Login, SourceError, SourceUnavailable, parse_endpoints
+lazy from ostraka._cli.etcd_import.importer import ImportIncomplete, ImportRejected, Show, abandon_import, import_etcd
+lazy from ostraka._core.state.base import core_of
+lazy from ostraka._protocol.tokens import Secret
+lazy from ostraka._transport.grpc import GrpcTransport
+lazy from ostraka._transport.tls import Tls
+lazy from ostraka._util.parsing.decoding import NotText, decoded
+lazy from ostraka.aio import Client
+lazy from ostraka.v1.cluster_pb2 import EtcdStatusResponse
 
 
 @click.group()
@@ -115,13 +118,6 @@ def import_(
       ostraka etcd import etcd1 --etcd-ca ca.crt --etcd-cert client.crt --etcd-key client.key
       ostraka etcd import --abandon
     """
-    from ostraka._cli.etcd_import.check import check_import
-    from ostraka._cli.etcd_import.connection import Etcd, parse_endpoints
-    from ostraka._cli.etcd_import.importer import import_etcd
-    from ostraka._core.state.base import core_of
-    from ostraka._transport.grpc import GrpcTransport
-    from ostraka._transport.tls import Tls
-
     has_endpoint = endpoint is not None
     if has_endpoint == abandon:
         raise click.UsageError("pass either the ENDPOINT of etcd or --abandon")
@@ -176,8 +172,6 @@ def _report_check(session: Session, checked: Checked) -> None:
 
 
 def _abandon(session: Session) -> None:
-    from ostraka._cli.etcd_import.importer import abandon_import
-
     with _as_failure():
         abandoned = session.run(abandon_import)
     text = "Abandoned the import. The etcd prefix is empty." if abandoned else "There is no unfinished import."
@@ -186,10 +180,6 @@ def _abandon(session: Session) -> None:
 
 def _login(user: str | None, password_file: BinaryIO | None) -> Login | None:
     """Return the credentials for etcd. Raises ValueError."""
-    from ostraka._cli.etcd_import.connection import Login
-    from ostraka._protocol.tokens import Secret
-    from ostraka._util.parsing.decoding import NotText, decoded
-
     if user is None:
         if password_file is not None:
             raise ValueError("--etcd-password-file needs --etcd-user")
@@ -212,9 +202,6 @@ def _login(user: str | None, password_file: BinaryIO | None) -> Login | None:
 @contextmanager
 def _as_failure() -> Iterator[None]:
     """Give each error of an import its exit code, and say in which state it has left the prefix."""
-    from ostraka._cli.etcd_import.connection import SourceError, SourceUnavailable
-    from ostraka._cli.etcd_import.importer import ImportIncomplete, ImportRejected
-
     try:
         yield
     except (ImportRejected, SourceError) as error:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import click
 
@@ -24,9 +24,7 @@ from ostraka._util.phrases import counted
 from ostraka._util.unix_time import datetime_of, timestamp
 from ostraka.errors import Retryable
 from ostraka.v1.events_pb2 import ClusterEvent, EventsResponse
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 PER_KIND = 20
 SEVERITIES = [name.lower() for name in ClusterEvent.Severity.keys()]  # noqa: SIM118

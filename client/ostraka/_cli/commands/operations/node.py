@@ -1,6 +1,6 @@
 """The `node` commands, which list, add, replace, remove and drain the nodes of a running cluster."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -12,9 +12,7 @@ from ostraka._cli.output.printer import Note, Table
 from ostraka._cli.parameters import Seconds, valid_name
 from ostraka._cli.session import Session, pass_session
 from ostraka._protocol.health.reports import admitted
-
-if TYPE_CHECKING:
-    from ostraka.v1.cluster_pb2 import Node, NodesResponse
+lazy from ostraka.v1.cluster_pb2 import Node, NodesResponse
 
 COLUMNS = ("NODE", "ID", "STATE", "REACHABLE", "CLIENTS", "ZONE", "REPLICAS", "LEADERS", "NOTE")
 

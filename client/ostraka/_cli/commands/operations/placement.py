@@ -2,7 +2,7 @@
 
 import shutil
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -23,9 +23,7 @@ from ostraka._cli.output.printer import Report, Table
 from ostraka._cli.parameters import valid_name
 from ostraka._cli.session import Session, pass_session
 from ostraka._protocol.health.reports import admitted
-
-if TYPE_CHECKING:
-    from ostraka.v1.cluster_pb2 import Node, NodesResponse
+lazy from ostraka.v1.cluster_pb2 import Node, NodesResponse
 
 COLUMNS = ("NODE", "ZONE", "STATE", "REPLICAS", "LEADERS", "STORED", "FREE")
 PIPE_WIDTH = 120

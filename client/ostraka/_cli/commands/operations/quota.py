@@ -1,7 +1,6 @@
 """The `quota` commands, which limit the size of key prefixes."""
 
 import os
-from typing import TYPE_CHECKING
 
 import click
 
@@ -15,9 +14,7 @@ from ostraka._cli.parameters import as_bad_parameter
 from ostraka._cli.session import Failure, Session, pass_session
 from ostraka._util.parsing import numbers
 from ostraka._util.phrases import exact_size
-
-if TYPE_CHECKING:
-    from ostraka.v1.quota_pb2 import Quota
+lazy from ostraka.v1.quota_pb2 import Quota
 
 
 @click.group()

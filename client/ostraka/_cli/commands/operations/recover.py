@@ -1,7 +1,5 @@
 """The `recover` command, which lets a cluster continue after it has permanently lost a quorum."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from ostraka._cli.formats.records import text_fields
@@ -14,9 +12,7 @@ from ostraka._core.state.base import core_of
 from ostraka._transport import Method
 from ostraka.errors import OutcomeUnknown, Retryable
 from ostraka.v1.recovery_pb2 import GroupRecovery, RecoverRequest, RecoverResponse, RecoveryPlan
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 RECOVER = Method("/ostraka.v1.Recovery/Recover", RecoverResponse)
 

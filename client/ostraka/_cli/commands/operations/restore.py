@@ -12,6 +12,7 @@ from ostraka._cli.output.phrases import counted
 from ostraka._cli.output.progress import progress
 from ostraka._cli.session import Session, pass_session
 from ostraka.backup._restore_boundaries import SHARDS_MAX
+lazy from ostraka.backup.restore import restore as restore_backup
 
 
 @click.command()
@@ -69,8 +70,6 @@ def restore(
       ostraka restore shop.db --shards 8
       rclone cat s3:bucket/shop.db | ostraka restore -
     """
-    from ostraka.backup.restore import restore as restore_backup
-
     choices = [no_split, shards is not None, bool(split_at)]
     if sum(choices) > 1:
         raise click.UsageError("specify at most one of --no-split, --shards and --split-at")

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from math import ceil
-from typing import TYPE_CHECKING
 
 import click
 
@@ -22,10 +21,8 @@ from ostraka._protocol.health.survey import SYSTEM_GROUP, Survey
 from ostraka._protocol.health.verdict import Health, Verdict, verdict_of, verdict_without_survey
 from ostraka._util.clock import BootClock, Clock
 from ostraka.errors import OstrakaError, Retryable
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
-    from ostraka.v1.cluster_pb2 import MembersResponse, StatusResponse
+lazy from ostraka.aio import Client
+lazy from ostraka.v1.cluster_pb2 import MembersResponse, StatusResponse
 
 NODE_COLUMNS = ("NODE", "ADDRESS", "STATE", "LEADS SHARDS", "VERSION", "UPTIME", "REPLICAS")
 REPLICA_COLUMNS = (

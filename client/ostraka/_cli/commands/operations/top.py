@@ -4,7 +4,7 @@ import os
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import click
 
@@ -16,9 +16,7 @@ from ostraka._protocol.top import top_document
 from ostraka._transport import TOP
 from ostraka.errors import Retryable
 from ostraka.v1.top_pb2 import TopRates, TopRequest, TopResponse, TopRow
-
-if TYPE_CHECKING:
-    from ostraka.aio import Client
+lazy from ostraka.aio import Client
 
 REFRESH_S = 2.0
 ROWS = 10

@@ -3,7 +3,7 @@
 import codecs
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import click
 
@@ -14,9 +14,7 @@ from ostraka._cli.output.messages import as_json
 from ostraka._cli.output.phrases import seconds
 from ostraka._cli.output.printer import Table
 from ostraka._cli.session import Failure, Session, pass_session
-
-if TYPE_CHECKING:
-    from ostraka.v1.cluster_pb2 import ContendedKey, UnfinishedTransaction
+lazy from ostraka.v1.cluster_pb2 import ContendedKey, UnfinishedTransaction
 
 TXN_COLUMNS = ("ID", "STATE", "AGE", "SHARD", "ANCHOR", "WAITS FOR")
 KEY_COLUMNS = ("CONTENDED KEY", "SHARD", "CONFLICTS", "WAITING")

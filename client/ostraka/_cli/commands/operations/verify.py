@@ -10,7 +10,9 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
+lazy import asyncio
+lazy from importlib.metadata import version
 
 import click
 from click.core import ParameterSource
@@ -25,15 +27,21 @@ from ostraka._cli.parameters import FileType, PathType, Seconds
 from ostraka._cli.process.signals import TERMINATING, Received, Signals
 from ostraka._cli.session import Failure, Session, pass_session
 from ostraka._util.extras import unable_to_run_nodes
-
-if TYPE_CHECKING:
-    from ostraka._cli.verify.history import Circumstances, Round
-    from ostraka._cli.verify.summary import Subject, Summary
-    from ostraka._cli.verify.timeline import Event
-    from ostraka._cli.verify.verifier import Options, Verifier
-    from ostraka.aio import Client
-    from ostraka.testing import Cluster
-    from ostraka.v1.cluster_pb2 import StatusResponse
+lazy from ostraka._cli.formats.input import Input
+lazy from ostraka._cli.node_status import request_each
+lazy from ostraka._cli.verify.checks import check_saved
+lazy from ostraka._cli.verify.faults import Faults
+lazy from ostraka._cli.verify.history import Circumstances, Round, dump
+lazy from ostraka._cli.verify.report import page
+lazy from ostraka._cli.verify.summary import COLUMNS, Subject, Summary, summarize, times_of
+lazy from ostraka._cli.verify.timeline import EVENTS_MAX, Event
+lazy from ostraka._cli.verify.verifier import Options, Verifier
+lazy from ostraka._core.state.base import core_of
+lazy from ostraka._util.clock import SystemWallClock
+lazy from ostraka.aio import Client
+lazy from ostraka.errors import OstrakaError
+lazy from ostraka.testing import Cluster, ClusterError
+lazy from ostraka.v1.cluster_pb2 import StatusResponse
 
 EXITS = {"passed": Exit.OK, "violated": Exit.VIOLATED, "inconclusive": Exit.INCONCLUSIVE}
 STATUS_TIMEOUT_S = 2.0
@@ -100,8 +108,6 @@ def verify(
         return _check_again(session, check)
     if not prefix:
         raise click.BadParameter("the prefix must not be empty", param_hint="--prefix")
-    from ostraka._cli.verify.verifier import Options
-
     run = _Run(session, Options(os.fsencode(prefix), duration, rate, stale_reads))
     try:
         code = run.execute(dev, report, history)
@@ -114,8 +120,6 @@ def verify(
 
 
 def _dev_cluster(prefix: str) -> Cluster:
-    from ostraka.testing import Cluster, ClusterError
-
     problem = unable_to_run_nodes()
     if problem:
         raise Failure(problem, Exit.NOT_INSTALLED)
@@ -161,16 +165,6 @@ class _Run:
                 return session.run(lambda client: self.signals.run(lambda: self._verify(client, cluster, html)))
 
     async def _verify(self, client: Client, cluster: Cluster | None, report: BinaryIO | None) -> int:
-        import asyncio
-
-        from ostraka._cli.verify.faults import Faults
-        from ostraka._cli.verify.report import page
-        from ostraka._cli.verify.summary import summarize
-        from ostraka._cli.verify.verifier import Verifier
-        from ostraka._core.state.base import core_of
-        from ostraka._util.clock import SystemWallClock
-        from ostraka.errors import OstrakaError
-
         verifier = Verifier(client, self._options, Random(), self._save)
         started_ms = SystemWallClock().unix_ms()
         self.signals.receiver = lambda received: self._interrupt(verifier, received)
@@ -263,8 +257,6 @@ class _Run:
 
 
 def _write(out: BinaryIO, parts: Iterable[Round | Circumstances]) -> None:
-    from ostraka._cli.verify.history import dump
-
     out.writelines(line.encode() for part in parts for line in dump(part))
 
 
@@ -281,9 +273,6 @@ def _progress_line(verifier: Verifier) -> str:
 
 async def _statuses(client: Client) -> list[StatusResponse]:
     """Return the status of each node that reports it to this user."""
-    from ostraka._cli.node_status import request_each
-    from ostraka.errors import OstrakaError
-
     try:
         members = await client.members(timeout=STATUS_TIMEOUT_S)
         nodes = await request_each(client, members.members, STATUS_TIMEOUT_S)
@@ -294,10 +283,6 @@ async def _statuses(client: Client) -> list[StatusResponse]:
 
 def _subject(cluster_id: int, statuses: Iterable[StatusResponse]) -> Subject:
     """Describe what was tested: the cluster, the releases of its nodes, and the version of this client."""
-    from importlib.metadata import version
-
-    from ostraka._cli.verify.summary import Subject
-
     own = [status for status in statuses if status.header.cluster == cluster_id]
     name = max((status.cluster_name for status in own), default="")  # This prefers a name that is not empty.
     releases = sorted({status.version for status in own})
@@ -306,17 +291,11 @@ def _subject(cluster_id: int, statuses: Iterable[StatusResponse]) -> Subject:
 
 async def _cluster_events(client: Client, started_ms: int) -> list[Event]:
     """Return the cluster's latest events since the start."""
-    from ostraka._cli.verify.timeline import EVENTS_MAX, Event
-
     logged = [event for event in await client.events() if event.time_ms >= started_ms]
     return [Event((event.time_ms - started_ms) / 1000, "cluster", event.message) for event in logged[-EVENTS_MAX:]]
 
 
 def _check_again(session: Session, file: BinaryIO) -> int:
-    from ostraka._cli.formats.input import Input
-    from ostraka._cli.verify.checks import check_saved
-    from ostraka._cli.verify.summary import summarize
-
     context = click.get_current_context()
     for name in context.params.keys() - {"check"}:
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
@@ -330,8 +309,6 @@ def _check_again(session: Session, file: BinaryIO) -> int:
 
 
 def _terminal_report(summary: Summary) -> Report:
-    from ostraka._cli.verify.summary import COLUMNS, times_of
-
     for title, (reasons, rows) in summary.violations.items():
         yield from _wrapped([f"Violation: {title}", *reasons])
         cells = [("->" if row.is_culprit else "", *times_of(row), printable(row.text)) for row in rows]

@@ -1,7 +1,7 @@
 """The `access` commands, which set the mode of access control and explain its decisions."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -16,9 +16,7 @@ from ostraka.errors import ChangeRejected, PermissionDenied
 from ostraka.v1.access_pb2 import ACCESS_OFF, ADMIN, GetPolicyResponse, WhoAmIResponse
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import CompactRequest
-
-if TYPE_CHECKING:
-    from ostraka._aio.access import Access, Mode
+lazy from ostraka._aio.access import Access, Mode
 
 FIRST_ADMIN = """To create the first admin and turn access control on:
   ostraka role grant admins admin

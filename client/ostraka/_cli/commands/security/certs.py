@@ -17,6 +17,7 @@ from ostraka._cli.session import Failure, Session
 from ostraka._protocol.certificate_names import NODE_NAME
 from ostraka._util.extras import FOR_NODES, missing
 from ostraka._util.parsing.addresses import several
+lazy from ostraka._cli.certificate_authority import Authority
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 """Loopback names, which are included in every node certificate."""
@@ -191,8 +192,6 @@ def _issue(
     extra_hosts: Sequence[str] = (),
 ) -> list[_Issued]:
     """Write certificates that the CA in the files `ca_stem`.crt and `ca_stem`.key signs. Create that CA if needed."""
-    from ostraka._cli.certificate_authority import Authority  # It needs cryptography, which is an optional package.
-
     if not subjects:
         return []
 

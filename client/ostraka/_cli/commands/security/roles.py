@@ -12,6 +12,7 @@ from ostraka._cli.output.console import warn
 from ostraka._cli.output.printer import Table
 from ostraka._cli.session import Session, pass_session
 from ostraka.v1.access_pb2 import ADMIN, AccessGrant, GetPolicyResponse, Role
+lazy from ostraka._aio.access import role_with
 
 type Grants = Sequence[AccessGrant]
 
@@ -201,8 +202,6 @@ def _held_grants(session: Session, name: str) -> Grants:
 
 def _parse_grants(name: str, permissions: str, keys: Keys) -> Grants:
     """Return the grants that the arguments of `role grant` or `role revoke` describe. Raises UsageError."""
-    from ostraka._aio.access import role_with  # This import is too slow for --help.
-
     try:
         return role_with(name, permissions, **keys).grants
     except ValueError as error:
