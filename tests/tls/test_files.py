@@ -1,6 +1,5 @@
 """A node keeps its certificate if the renewed one has a fault that it lacks, and otherwise takes the renewed one."""
 
-import os
 import ssl
 from pathlib import Path
 from types import SimpleNamespace
@@ -96,7 +95,7 @@ def test_the_decision_is_repeated_when_a_certificate_becomes_valid_or_expires(ce
 @pytest.mark.parametrize("has_memory_files", [True, False])
 def test_new_contexts_get_the_previous_certificate(has_memory_files: bool, certs: Path, monkeypatch) -> None:
     if not has_memory_files:
-        monkeypatch.delattr(os, "memfd_create", raising=False)
+        monkeypatch.setattr("ostraka_server.file_system._memfd_create", None)
     certificates = Certificates(settings(certs))
     renew(certs, "no clientAuth")
     certificates.reload()

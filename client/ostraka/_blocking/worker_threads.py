@@ -17,6 +17,7 @@ from ostraka._aio.queue import Job
 from ostraka._aio.queue.worker import Worker, check_has_run
 from ostraka._blocking.loop_thread import Portal
 from ostraka._util import thread_signals
+from ostraka._util.background import start_task
 from ostraka.errors import ClientClosed
 
 
@@ -67,7 +68,7 @@ class HandlerThreads:
     async def _supervise(self, worker: Worker) -> list[_Work]:
         """Start the worker if necessary. Return the calls that need new threads, or none when the worker has ended."""
         if self._worker_task is None:
-            self._worker_task = asyncio.create_task(worker.run())
+            self._worker_task = start_task(worker.run())
             self._worker_task.add_done_callback(self._on_worker_end)
 
         while not self._worker_task.done():

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from ostraka._util import presence
 from ostraka._util.atomic_file import replacing
 
 CA_DAYS: Final = 3650
@@ -39,7 +40,7 @@ class Authority:
 
         Raises OSError if a file cannot be read or written, and ValueError if the files do not contain a usable CA.
         """
-        if not crt.exists() and not key.exists():
+        if not presence.exists(crt) and not presence.exists(key):
             created = cls._create(name)
             _write_pair(crt, key, created.certificate, created.key)
             return created
@@ -77,7 +78,7 @@ class Authority:
 
     def check_issued(self, crt: Path, key: Path) -> None:
         """Raise ValueError if the certificate `crt` and its `key` exist but were not issued by this CA."""
-        if not crt.exists() and not key.exists():
+        if not presence.exists(crt) and not presence.exists(key):
             return
         try:
             x509.load_pem_x509_certificate(crt.read_bytes()).verify_directly_issued_by(self.certificate)

@@ -14,6 +14,8 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from ostraka._util import presence
+
 _PACKAGE: Final = Path(__file__).resolve().parents[1]
 
 _OUTSIDE_DOCS: Final = {"deploy": "deploy/README.md", "changelog": "CHANGELOG.md"}
@@ -113,14 +115,14 @@ class Manual:
         """Find the pages. Raises NotInManual if there are none."""
         if root is None:
             shipped = _PACKAGE / "_manual"
-            root = shipped if shipped.is_dir() else _PACKAGE.parents[1]
+            root = shipped if presence.is_dir(shipped) else _PACKAGE.parents[1]
 
         paths = {path.stem.lower(): path for path in (root / "docs").rglob("*.md")}
         if not paths:
             raise NotInManual(
                 "this installation has no manual: install Ostraka again from a complete copy of its source"
             )
-        paths |= {name: root / path for name, path in _OUTSIDE_DOCS.items() if (root / path).is_file()}
+        paths |= {name: root / path for name, path in _OUTSIDE_DOCS.items() if presence.is_file(root / path)}
         self.pages = {name: Page(name, paths[name]) for name in sorted(paths)}
 
     def look_up(self, reference: str) -> tuple[Page, str]:

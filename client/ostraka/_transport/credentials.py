@@ -15,6 +15,7 @@ from ostraka._protocol import tokens
 from ostraka._protocol.tokens import Secret
 from ostraka._transport import Reconnectable, Stream, Transport, TransportError
 from ostraka._transport.loan import Lendable, Loan
+from ostraka._util import presence
 from ostraka.errors import Status, to_wire
 from ostraka.v1.common_pb2 import OVERLOADED
 from ostraka.v1.exchange_pb2 import Error
@@ -59,7 +60,7 @@ def token_source(token: str | None, file: str | os.PathLike[str] | None) -> Toke
         return None
     path = Path(file)
     first = tokens.read(path)
-    return TokenSource(first, path.absolute() if path.is_file() else None)  # A pipe can be read only once.
+    return TokenSource(first, path.absolute() if presence.is_file(path) else None)  # A pipe can be read only once.
 
 
 class TokenTransport(Protocol):

@@ -22,6 +22,7 @@ from typing import Any, Final, Self
 from ostraka._protocol import row_hash
 from ostraka._protocol.row_hash import RowFields
 from ostraka._protocol.values import Event
+from ostraka._util import presence
 from ostraka._util.atomic_file import replacing
 from ostraka._util.unix_time import timestamp
 from ostraka.backup import _lease_versions as lease_versions
@@ -324,9 +325,9 @@ class BackupWriter(_Writer):
         return self._cut
 
     def _check_replaceable(self) -> None:
-        if not self._path.exists():
+        if not presence.exists(self._path):
             return
-        if not self._path.is_file():
+        if not presence.is_file(self._path):
             raise BackupFileError(f"cannot write {self._name}, because it is not a regular file; choose another path")
         if self._overwrite or not self._path.stat().st_size:
             return
@@ -346,7 +347,7 @@ def _excluding_appends(path: Path) -> Iterator[None]:
     SQLite finds a journal by its name, so it would apply one that a killed process has left to the new file.
     """
     with ExitStack() as lock:
-        if path.exists() and path.stat().st_size:
+        if presence.exists(path) and path.stat().st_size:
             try:
                 connection = lock.enter_context(closing(connect(uri_of(path, "mode=rw"))))
                 connection.execute("PRAGMA journal_mode = DELETE")  # This applies the journals to the old file.

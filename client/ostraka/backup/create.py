@@ -14,6 +14,7 @@ from typing import Final
 from ostraka._core.state.base import core_of
 from ostraka._protocol import row_hash
 from ostraka._protocol.row_hash import RowFields
+from ostraka._util import presence
 from ostraka.backup._cuts import (
     Cuts,
     FirstCutConfirmer,
@@ -203,7 +204,7 @@ def _check_replaceable(path: str | os.PathLike[str], source: Source, *, overwrit
     After a disaster, that file may be the only copy of the data, and a scheduled backup of a new or recovered cluster
     must not destroy it. The check is repeated before the rename, because another process may have changed the file.
     """
-    if overwrite or not os.path.exists(path) or os.path.getsize(path) == 0:
+    if overwrite or not presence.exists(path) or os.path.getsize(path) == 0:
         return
 
     remedy = "choose another file name, or pass --overwrite to replace it"

@@ -12,6 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from ostraka._transport.tls import CertificateError
+from ostraka._util import presence
 from ostraka._util.clock import SystemWallClock
 from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.access.credentials import AdminToken
@@ -115,7 +116,7 @@ def _check_directory(config: Config) -> Iterator[str]:
     elif found.stage is FormationStage.STARTED and not segment_numbers([file.name for file in path.glob("log/*")]):
         raise DirectoryInaccessible(f"{path}: {LOG_MISSING}")
 
-    nearest_existing = next(directory for directory in (path, *path.parents) if directory.exists())
+    nearest_existing = next(directory for directory in (path, *path.parents) if presence.exists(directory))
     free = free_bytes(nearest_existing)
     if free < config.limits.disk_reserve_bytes + config.log.segment_bytes:
         yield f"the disk of {path} has only {free >> 20:,} MiB free, so the node would reject new data: enlarge it"

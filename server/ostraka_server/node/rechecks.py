@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ostraka._transport.tls import state_of
+from ostraka._util import presence
 from ostraka._util.clock import Clock
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.disk.directory.data_directory import IDENTITY_FILE
@@ -48,7 +49,7 @@ class Rechecks:
     ) -> None:
         """Create the checks for a node that was started with `config`. A `file` that is a pipe is not read again."""
         self._running = config
-        self._file = file if file is not None and file.path.is_file() else None
+        self._file = file if file is not None and presence.is_file(file.path) else None
         self._in_use = in_use
         self._runner = runner
         self._clock = clock

@@ -154,7 +154,7 @@ class TypedQueue[Value]:
         typed = self._decode_or_release(job)
         if typed is None:
             return None
-        return handler(typed)  # If this is a coroutine, the worker awaits it too (`start_task`).
+        return handler(typed)  # If this is a coroutine, the worker awaits it too (`start_handler`).
 
     def _take(self, timeout: Duration | None) -> TypedJob[Value]:
         take = Take(core_of(unwrapped(self._client)), self.raw.name, timeout)

@@ -27,6 +27,7 @@ from ostraka._cli.output.phrases import counted
 from ostraka._cli.parameters import PathType, as_usage_error
 from ostraka._cli.session import Failure, Session
 from ostraka._protocol.etcd_prefix import DEFAULT_PREFIX, is_inside
+from ostraka._util import presence
 from ostraka._util.clock import BootClock
 from ostraka._util.extras import unable_to_run_nodes
 from ostraka.testing._devcluster.plan import (
@@ -153,7 +154,7 @@ def dev(
         busy = in_use(port for node in planned for port in node.ports)
         if busy:
             raise Failure(in_use_message(busy, data_dir), Exit.REFUSED)
-        if replicas is not None and any(node.data.exists() for node in planned):
+        if replicas is not None and any(presence.exists(node.data) for node in planned):
             click.echo("the existing cluster keeps its replication factor; `ostraka placement --replicas` changes it")
         placement = Placement(replicas, zones)
         return run_cluster(planned, data_dir, lambda node: node.command, split_at, base_port, founders, placement)
@@ -192,7 +193,7 @@ def _nodes_to_start(data_dir: Path, count: int) -> tuple[Sequence[str], int | No
             )
 
         # A cluster whose nodes have changed keeps its saved names, unless all its data has been deleted.
-        if saved.founders and any((data_dir / name / "data").exists() for name in saved.names):
+        if saved.founders and any(presence.exists(data_dir / name / "data") for name in saved.names):
             return saved.names, saved.founders
     return [f"n{number}" for number in range(1, count + 1)], None
 
@@ -237,7 +238,7 @@ def _change_running(data_dir: Path, wiped: str | None, *, pending: bool) -> int:
 def _admin_session(data_dir: Path, endpoints: Sequence[str], certs: Path | None, *, json: bool) -> Session:
     """Return a session that connects to the cluster in `data_dir` as its admin, whatever the global options say."""
     session = Session(list(endpoints), json=json)
-    if (data_dir / ADMIN_TOKEN).exists():  # An `ostraka dev` of an earlier release has not written it.
+    if presence.exists(data_dir / ADMIN_TOKEN):  # An `ostraka dev` of an earlier release has not written it.
         session.token_file = data_dir / ADMIN_TOKEN
     if certs is not None:
         session.tls = {"ca": certs / "ca.crt"}
@@ -263,7 +264,7 @@ def run_cluster(
 
     files = ClusterFiles(list(nodes), data_dir, base_port, split_at, certify, founders, placement)
     files.write()
-    is_new = not any(node.data.exists() for node in nodes)
+    is_new = not any(presence.exists(node.data) for node in nodes)
     replicas = placement.replicas if placement is not None and is_new else None
 
     variables = environment(os.environ, nodes, split_at, placement)
@@ -364,7 +365,7 @@ def _program() -> str:
     if called.name != "ostraka":
         return f"{shlex.quote(sys.executable)} -m ostraka"
     found = shutil.which("ostraka")
-    is_on_path = found is not None and called.exists() and Path(found).samefile(called)
+    is_on_path = found is not None and presence.exists(called) and Path(found).samefile(called)
     return "ostraka" if is_on_path else shlex.quote(str(called))
 
 

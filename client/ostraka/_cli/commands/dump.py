@@ -23,6 +23,7 @@ from ostraka._cli.output.progress import progress
 from ostraka._cli.parameters import PathType, at_option, optional_bytes
 from ostraka._cli.session import Session, pass_session
 from ostraka._protocol.recipe_keys import is_holder_key
+from ostraka._util import presence
 lazy from ostraka._cli.interrupts import in_daemon_thread
 lazy from ostraka._core.calls.pacing import pacer_for
 lazy from ostraka._core.calls.scan import wire_pages
@@ -117,7 +118,7 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
 
 def _has_records(file: Path) -> bool:
     """Return whether `file` is a dump with records. Raises ClickException for other contents, such as a backup."""
-    if is_stream(file) or not file.exists():
+    if is_stream(file) or not presence.exists(file):
         return False
     with file.open("rb") as existing:
         start = existing.read(len(RECORD_START))

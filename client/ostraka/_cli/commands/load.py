@@ -39,6 +39,7 @@ from ostraka._cli.parameters import FileType
 from ostraka._cli.queue_records import DeferredJobs
 from ostraka._cli.session import Failure, Session, pass_session
 from ostraka._protocol.recipe_keys import is_holder_key
+from ostraka._util import presence
 from ostraka._util.clock import BootClock, Clock
 from ostraka._util.parsing.decoding import NotText
 from ostraka._util.unix_time import timestamp
@@ -318,7 +319,7 @@ class _Load:
     def _path(self) -> Path | None:
         """Return the path of the input, or None if its name is not that of a regular file."""
         name = self.file.name
-        return Path(name) if isinstance(name, str) and os.path.isfile(name) else None
+        return Path(name) if isinstance(name, str) and presence.is_file(name) else None
 
 
 async def _is_source(client: Client, backup: BackupReader) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ostraka._protocol.certificate_names import NODE_NAME
+from ostraka._util import presence
 from ostraka.testing._devcluster.plan import (
     CLUSTER,
     Node,
@@ -66,7 +67,7 @@ class ClusterFiles:
         """Delete the data of a node that is not running."""
         # The nodes stay the same, but they get `join` instead of `members`, so the empty one cannot form a new cluster.
         self._record_change(self.nodes)
-        if node.data.exists():
+        if presence.exists(node.data):
             shutil.rmtree(node.data)
 
     def forget(self, node: Node) -> None:

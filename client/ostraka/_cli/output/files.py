@@ -12,6 +12,7 @@ from typing import BinaryIO
 
 import click
 
+from ostraka._util import presence
 from ostraka._util.atomic_file import replacing
 
 # Paths of descriptors that the shell has already opened. They may refer to a regular file opened for appending.
@@ -30,7 +31,7 @@ def opened(file: Path, new_mode: int | None = None) -> Iterator[BinaryIO]:
         sys.stdout.buffer.flush()  # Detect a full disk before reporting success.
         return
     try:
-        mode = None if file.exists() else new_mode
+        mode = None if presence.exists(file) else new_mode
         with _open_for_append(file) if _is_special(file) else replacing(Path(os.path.realpath(file)), mode) as out:
             yield out
     except BrokenPipeError:

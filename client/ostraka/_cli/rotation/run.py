@@ -14,6 +14,7 @@ from ostraka._cli.output.console import warn
 from ostraka._cli.rotation.locations import INCOMPLETE, Directory, Location, Remote, read_origin
 from ostraka._cli.rotation.retention import Backup, by_creation, by_date, retained
 from ostraka._cli.session import Failure
+from ostraka._util import presence
 from ostraka._util.atomic_file import rename_durably
 
 NOT_UPLOADED: Final = "not-uploaded.db"
@@ -53,7 +54,7 @@ class Rotation:
         """Upload a verified backup, and give it its dated name. Raises Failure or OSError."""
         new = Backup.taken(time, read_origin(file))
         pending = self._directory.root / NOT_UPLOADED
-        if pending.exists():
+        if presence.exists(pending):
             self._rescue_if_foreign(pending, new)
         rename_durably(file, pending)
 

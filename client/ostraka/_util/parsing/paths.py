@@ -9,6 +9,7 @@ import os
 import re
 from pathlib import Path
 
+from ostraka._util import presence
 from ostraka._util.parsing.text import check_unquoted
 
 
@@ -23,7 +24,7 @@ def path(text: str, *holds: str) -> Path:
     if literal_reason(literal) is None and text == text.strip():
         return literal
     markers = holds or (".",)  # Without any names, the path itself must exist.
-    if any((literal / name).exists() for name in markers):
+    if any(presence.exists(literal / name) for name in markers):
         return literal
 
     check_unquoted(text.strip())

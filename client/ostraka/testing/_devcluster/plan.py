@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ostraka._protocol import tokens
+from ostraka._util import presence
 from ostraka._util.atomic_file import replacing
 from ostraka.testing._devcluster.ports import HOST, find_free
 
@@ -156,7 +157,7 @@ def plan_on(names: Sequence[str], data_dir: Path, ports: Sequence[int], certs: P
 def next_name(names: Sequence[str], data_dir: Path) -> str:
     """Return the name for a new node, skipping the directories that removed nodes have left."""
     number = max(map(_number_of, names)) + 1
-    while (data_dir / f"n{number}").exists():
+    while presence.exists(data_dir / f"n{number}"):
         number += 1
     return f"n{number}"
 
@@ -261,7 +262,7 @@ def write_cluster_json(
 
 def nodes_in(file: Path) -> Saved | None:
     """Return the nodes in a cluster.json, or None if it is missing. Raises ValueError if it is malformed."""
-    if not file.exists():
+    if not presence.exists(file):
         return None
     try:
         document = json.loads(file.read_text("utf-8"))

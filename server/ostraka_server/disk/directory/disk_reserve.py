@@ -12,6 +12,7 @@ from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
+from ostraka._util import presence
 from ostraka._util.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
@@ -51,7 +52,7 @@ def inode_shortage(directory: Path) -> str:
     This is not a part of the reserve, because neither rejecting writes nor discarding history frees an inode.
     """
     log_directory = directory / "log"
-    return _inode_shortage(directory) or (_inode_shortage(log_directory) if log_directory.is_dir() else "")
+    return _inode_shortage(directory) or (_inode_shortage(log_directory) if presence.is_dir(log_directory) else "")
 
 
 def _inode_shortage(directory: Path) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from ostraka._util import presence
 from ostraka_server.disk.files_in_use import FilesInUse, OpenFile
 from ostraka_server.disk.store.errors import FileLost
 
@@ -22,7 +23,7 @@ class WatchedFiles:
 
     def __init__(self, in_use: FilesInUse, path: Path) -> None:
         """Watch the files that SQLite has just opened. Raises OSError."""
-        wal_path = Path(f"{path.resolve() if path.is_symlink() else path}-wal")  # SQLite follows the link.
+        wal_path = Path(f"{path.resolve() if presence.is_symlink(path) else path}-wal")  # SQLite follows the link.
         status = path.stat()
         self.wal_descriptor = os.open(wal_path, os.O_RDWR)
         """A descriptor of the WAL, which has no POSIX locks. It works even if the file was moved or deleted."""

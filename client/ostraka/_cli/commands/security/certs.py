@@ -15,6 +15,7 @@ from ostraka._cli.output.printer import Table
 from ostraka._cli.parameters import valid_name
 from ostraka._cli.session import Failure, Session
 from ostraka._protocol.certificate_names import NODE_NAME
+from ostraka._util import presence
 from ostraka._util.extras import FOR_NODES, missing
 from ostraka._util.parsing.addresses import several
 lazy from ostraka._cli.certificate_authority import Authority
@@ -144,7 +145,7 @@ def certs(
     if not nodes and not clients:
         raise click.UsageError("specify at least one --node or --client to create a certificate for")
 
-    has_ca = (directory / "ca.crt").exists()
+    has_ca = presence.exists(directory / "ca.crt")
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         created = create_certificates(directory, nodes, clients, days)

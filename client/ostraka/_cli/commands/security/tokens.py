@@ -17,6 +17,7 @@ from ostraka._cli.parameters import PathType, Seconds, as_bad_parameter
 from ostraka._cli.session import Session, pass_session
 from ostraka._core.routing.endpoints import token_path
 from ostraka._protocol import tokens
+from ostraka._util import presence
 from ostraka._util.atomic_file import replacing
 from ostraka._util.clock import SystemWallClock
 from ostraka.v1.access_pb2 import Token
@@ -99,7 +100,7 @@ def _private_file(path: Path) -> Iterator[BinaryIO]:
 
 def _is_replaceable(path: Path) -> bool:
     """Return whether a file is missing, empty, or has only a token for which the cluster can issue a successor."""
-    if not path.exists() or not path.stat().st_size:
+    if not presence.exists(path) or not path.stat().st_size:
         return True
     try:
         return tokens.is_generated(tokens.read(path))
