@@ -76,7 +76,7 @@ class Shard:
     def flush(self, past: Sequence[PastFields] = ()) -> None:
         """Write the unflushed changes and the old versions in `past`."""
         began = time.process_time()
-        state = MachineState(self.revision, self.revision, bytes(16))._replace(level=self.level)
+        state = MachineState(self.revision, self.revision, bytes(16), self.level)
         self.store.write(Delta(self.unflushed, past, {}, state))
         self.flush_s += time.process_time() - began
         self.unflushed = {}

@@ -225,11 +225,11 @@ class MachineState(NamedTuple):
     revision: int
     digest: bytes
     """The 16-byte state digest. See `machine/state_digest.py`."""
-    level: int = Level.FIRST
+    level: int
     """The shard's feature level."""
 
 
-EMPTY_STATE = MachineState(applied_slot=0, revision=1, digest=bytes(16))
+EMPTY_STATE = MachineState(applied_slot=0, revision=1, digest=bytes(16), level=Level.FIRST)
 """The state before the first slot is applied."""
 
 

@@ -16,6 +16,7 @@ from ostraka_server.disk.directory.storage import FileStorage
 from ostraka_server.disk.log import AcceptorLog, EntryLost, LogConfig
 from ostraka_server.disk.store import FileLost, Owner, Store, VerificationInterrupted, child_bytes, take
 from ostraka_server.disk.store.verification import Checks
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Ballot, Delta, MachineState, Row
 from tests.disk import tampering
 from tests.disk.tampering import TAMPERINGS, Noticed
@@ -46,7 +47,7 @@ class Running:
     def flush(self) -> None:
         key = b"key %d" % self.slot
         row = Row(key, bytes(20_000), self.slot, self.slot, 1)
-        self.store.write(Delta({key: row}, (), {}, MachineState(self.slot, self.slot, bytes(16))))
+        self.store.write(Delta({key: row}, (), {}, MachineState(self.slot, self.slot, bytes(16), HIGHEST)))
 
     def close(self) -> None:
         self.store.close()

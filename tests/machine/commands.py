@@ -20,7 +20,7 @@ from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.table import request_in
 from ostraka_server.commands.validation import Limits
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.wire.entry_pb2 import Entry
 
 
@@ -68,7 +68,7 @@ def batch(*commands: Command) -> Command:
     return Command(batch=BatchRequest(commands=commands))
 
 
-def entry(*commands: Command | bytes, wall_ms: int = 0, group_ms: int = 0, level: int = Level.FIRST) -> bytes:
+def entry(*commands: Command | bytes, wall_ms: int = 0, group_ms: int = 0, level: int = HIGHEST) -> bytes:
     """Return the payload of a decided entry. Commands given as bytes are included unchanged, even if malformed."""
     return Entry(
         format=level,

@@ -105,7 +105,7 @@ class CommandSpec[R: Message]:
     """Checks a request against the configured size limits. Only the node that receives it from the client runs this."""
     custom_validate: Callable[[R, Limits], Rejected | None] | None = None
     """Checks a client's request instead of `check` and `check_limits`, for speed or to check its sizes first."""
-    level: Level = Level.FIRST
+    level: Level
     """The lowest feature level at which a shard accepts the command."""
     feature: str = ""
     """For a command above the level `MINIMUM`, its name for users in the error that asks for a cluster upgrade."""

@@ -60,7 +60,10 @@ def _shared(**fields: Any) -> dict[str, Any]:
 
 
 MISSING = CommandSpec(
-    "none", Empty, check=lambda _: invalid("the command contains no request: set one field of its `request` oneof")
+    "none",
+    Empty,
+    check=lambda _: invalid("the command contains no request: set one field of its `request` oneof"),
+    level=Level.FIRST,
 )
 """The placeholder `CommandSpec` for a command that contains no request. Its validation always fails."""
 
@@ -76,6 +79,7 @@ GET = CommandSpec(
     read_only=always,
     any_replica=True,
     has_read_options=True,
+    level=Level.FIRST,
 )
 GETS = CommandSpec(
     "gets",
@@ -88,6 +92,7 @@ GETS = CommandSpec(
     any_replica=True,
     size=lambda request: len(request.keys),
     counted_as="get",
+    level=Level.FIRST,
 )
 RANGE = CommandSpec(
     "range",
@@ -99,6 +104,7 @@ RANGE = CommandSpec(
     read_only=always,
     any_replica=True,
     has_read_options=True,
+    level=Level.FIRST,
 )
 PUT = CommandSpec(
     "put",
@@ -109,6 +115,7 @@ PUT = CommandSpec(
     check=validation.check_key,
     check_limits=validation.limit_put,
     batchable=lambda request: not request.prev_kv,
+    level=Level.FIRST,
 )
 PUTS = CommandSpec(
     "puts",
@@ -120,6 +127,7 @@ PUTS = CommandSpec(
     check_limits=validation.limit_puts,
     size=lambda request: len(request.keys),
     counted_as="put",
+    level=Level.FIRST,
 )
 UPDATE = CommandSpec(
     "update",
@@ -168,6 +176,7 @@ DELETE = CommandSpec(
     check_limits=validation.limit_range,
     cross_shard=CrossShard.TRANSACTION,
     batchable=lambda request: not (request.range_end or request.prev_kv),
+    level=Level.FIRST,
 )
 TXN = CommandSpec(
     "txn",
@@ -182,6 +191,7 @@ TXN = CommandSpec(
     custom_validate=validation.validate_transaction,
     cross_shard=CrossShard.TRANSACTION,
     read_only=txn_validation.is_read_only,
+    level=Level.FIRST,
 )
 _TXNS = _shared(
     spans=spans.of_transactions,
@@ -226,6 +236,7 @@ SNAPSHOT = CommandSpec(
     cross_shard=CrossShard.MERGE,
     read_only=always,
     any_replica=True,
+    level=Level.FIRST,
 )
 CUT = CommandSpec(
     "cut",
@@ -235,6 +246,7 @@ CUT = CommandSpec(
     cross_shard=CrossShard.REPLAN,
     read_only=always,
     any_replica=True,
+    level=Level.FIRST,
 )
 
 # Reservations
@@ -263,8 +275,10 @@ COMPACT = CommandSpec(
     growth=adds_nothing,
     check_limits=validation.limit_compact,
     routing=Routing.SHARD_NUMBER,
+    level=Level.FIRST,
 )
 _SESSION = _shared(
+    level=Level.FIRST,
     growth=adds_nothing,
     check=validation.check_client,
     routing=Routing.SHARD_NUMBER,

@@ -23,8 +23,8 @@ SKIP_MIN = 1 << 32
 class RecipeCounters:
     """Computes how many numbers the counter of a recipe skips. It is saved in checkpoints (`records.Part`)."""
 
-    def __init__(self) -> None:
-        self.level: int = Level.FIRST
+    def __init__(self, level: int) -> None:
+        self.level = level
         """The shard's feature level."""
         self._revision = 0
         """The revision at which the shard has resumed after its latest loss of data, or 0 if it has had none."""

@@ -3,6 +3,7 @@
 from random import Random
 
 from ostraka_server.disk.store import blocks, key_index, past, statements, store, verification, versions
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 from tests.past_rows import PastRow
 
@@ -73,7 +74,7 @@ class History:
         self.slot += 1
         name = b"record %d" % self.random.randrange(4)
         records = {name: self.random.choice((None, b"", self.random.randbytes(9)))}
-        return Delta(changed, past, records, MachineState(self.slot, self.revision, self.random.randbytes(16)))
+        return Delta(changed, past, records, MachineState(self.slot, self.revision, self.random.randbytes(16), HIGHEST))
 
     def _row(self, key: bytes, before: Row | None) -> Row:
         value = self.random.randbytes(self.random.choice(self._sizes))

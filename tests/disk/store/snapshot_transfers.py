@@ -1,6 +1,7 @@
 """Copies a snapshot from one store to another."""
 
 from ostraka_server.disk.store import ConnectionFactory, Owner, Store, complete, take
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 
 SENDER, RECEIVER = Owner("c", "n1", 7), Owner("c", "n2", 7)
@@ -8,7 +9,7 @@ SENDER, RECEIVER = Owner("c", "n1", 7), Owner("c", "n2", 7)
 
 def write(store: Store, slot: int, **rows: bytes) -> None:
     changes = {key.encode(): Row(key.encode(), value, 2, 2, 1) for key, value in rows.items()}
-    store.write(Delta(changes, (), {}, MachineState(slot, slot + 1, bytes(16))))
+    store.write(Delta(changes, (), {}, MachineState(slot, slot + 1, bytes(16), HIGHEST)))
 
 
 def transfer(sender: ConnectionFactory, receiver: ConnectionFactory, owner: Owner = RECEIVER) -> bool:

@@ -1,6 +1,7 @@
 """The stores of a parent shard and its child."""
 
 from ostraka_server.disk.store import MemoryFactory, Owner, Store
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 
 PARENT, CHILD = Owner("c", "n1", 2), Owner("c", "n1", 3)
@@ -9,7 +10,7 @@ KEYS = [b"a", b"c", b"c\0", b"l\xff", b"m", b"m\0", b"z", b"\xff\xff"]
 
 def write(store, slot, keys, records=None, past=()):
     changes = {key: Row(key, b"of " + key, 2, 2, 1) for key in keys}
-    store.write(Delta(changes, past, records or {}, MachineState(slot, slot + 1, bytes(16))))
+    store.write(Delta(changes, past, records or {}, MachineState(slot, slot + 1, bytes(16), HIGHEST)))
 
 
 def keys_in(store):

@@ -23,6 +23,7 @@ from ostraka_server.disk.store import (
 )
 from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.disk.store.scrubbing import verify_file
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 from tests.disk.store.filled_stores import OWNER
 from tests.disk.store.histories import History
@@ -106,7 +107,7 @@ def store() -> Store:
         rows = [Row(b"%d" % number, b"value %d" % slot, 1, slot, 1) for number in range(10)]
         past = [PastRow(*row[:3], slot - 1, 1, 0, slot) for row in rows]
         records = {b"one": b"%d" % slot, b"other": b"same"}
-        store.write(Delta({row.key: row for row in rows}, past, records, MachineState(slot, slot, bytes(16))))
+        store.write(Delta({row.key: row for row in rows}, past, records, MachineState(slot, slot, bytes(16), HIGHEST)))
     return store
 
 
@@ -184,7 +185,7 @@ def test_damaged_state_is_detected(store: Store, column: str) -> None:
         store.state,
         store.checkpoint,
         lambda: store.count(b"", None),
-        lambda: store.write(Delta({}, (), {}, MachineState(3, 3, bytes(16)))),
+        lambda: store.write(Delta({}, (), {}, MachineState(3, 3, bytes(16), HIGHEST))),
     )
     for read in reads:
         with pytest.raises(DamagedStore, match="checksum mismatch in the state table"):
@@ -202,7 +203,7 @@ def test_rows_with_an_impossible_checksum_are_not_overwritten(store: Store, crc:
     before = store.state()
     for keys in (b"3",), (b"3", b"4"):
         with pytest.raises(DamagedStore):
-            store.write(Delta(dict.fromkeys(keys), (), {}, MachineState(3, 3, bytes(16))))
+            store.write(Delta(dict.fromkeys(keys), (), {}, MachineState(3, 3, bytes(16), HIGHEST)))
     assert store.state() == before
 
 
@@ -222,7 +223,7 @@ def test_rows_with_an_impossible_checksum_are_not_overwritten(store: Store, crc:
 def test_missing_or_resurrected_rows_are_detected_at_the_next_start(store: Store, change: str) -> None:
     if change == "old row":
         old = opened(b"")
-        old.write(Delta({b"3": Row(b"3", b"value 1", 1, 1, 1)}, (), {}, MachineState(1, 1, bytes(16))))
+        old.write(Delta({b"3": Row(b"3", b"value 1", 1, 1, 1)}, (), {}, MachineState(1, 1, bytes(16), HIGHEST)))
         row = old._writer.execute("SELECT * FROM kv").fetchone()
         store._writer.execute("INSERT OR REPLACE INTO kv VALUES (?, ?, ?, ?, ?, ?, ?)", row)
     else:

@@ -15,7 +15,7 @@ from ostraka._cli.manual import Manual
 from ostraka_server.disk.store import FileFactory, Store
 from ostraka_server.disk.store.export import records
 from ostraka_server.disk.store.layout import Thresholds
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.values import Delta, MachineState, Row
 from tests.disk.store.snapshot_transfers import RECEIVER, SENDER, transfer
 
@@ -23,7 +23,7 @@ from tests.disk.store.snapshot_transfers import RECEIVER, SENDER, transfer
 def filled(path: Path, value: bytes) -> FileFactory:
     factory = FileFactory(path)
     with closing(Store.open(factory, SENDER)) as store:
-        store.write(Delta({b"key": Row(b"key", value, 2, 2, 1, 0)}, (), {}, MachineState(1, 2, b"digest")))
+        store.write(Delta({b"key": Row(b"key", value, 2, 2, 1, 0)}, (), {}, MachineState(1, 2, b"digest", HIGHEST)))
         assert not store.is_unconfirmed
     return factory
 

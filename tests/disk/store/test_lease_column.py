@@ -6,6 +6,7 @@ import pytest
 
 from ostraka_server.disk.store import DamagedStore, MemoryFactory, Owner, Store, blocks
 from ostraka_server.disk.store.verification import verify
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import END, Delta, MachineState
 from tests.past_rows import PastRow
 
@@ -35,7 +36,7 @@ def test_merging_runs_with_and_without_the_column_keeps_the_leases():
     store = Store.open(MemoryFactory(), Owner("c", "n1", 1))
     rows = [PastRow(b"k", b"", 2, slot + 1, slot, slot % 3 and slot, slot + 2) for slot in range(1, 13)]
     for slot, row in enumerate(rows, 1):
-        store.write(Delta({}, [row], {}, MachineState(slot, row.end_revision, bytes(16))))
+        store.write(Delta({}, [row], {}, MachineState(slot, row.end_revision, bytes(16), HIGHEST)))
     assert store._writer.execute("SELECT count(*) FROM past").fetchone()[0] < 4
     assert [store.get_at(b"k", row.mod_revision) for row in rows] == [row[:END] for row in rows]
 
@@ -47,7 +48,7 @@ def test_merging_runs_with_and_without_the_column_keeps_the_leases():
 )
 def test_damage_to_the_column_is_detected_by_reads_and_by_verification(damage):
     store = Store.open(MemoryFactory(), Owner("c", "n1", 1))
-    store.write(Delta({}, LEASED, {}, MachineState(1, 6, bytes(16))))
+    store.write(Delta({}, LEASED, {}, MachineState(1, 6, bytes(16), HIGHEST)))
     (block,) = store._writer.execute("SELECT block FROM past").fetchone()
     store._writer.execute("UPDATE past SET block = ?", (damage(block),))
     with pytest.raises(DamagedStore):

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from ostraka_server.disk.store import ConnectionFactory, FileFactory, MemoryFactory, Owner, Store, blocks, past
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import END, Delta, MachineState
 from tests.disk.store.histories import History
 from tests.machine.bases import DictBase, stored_at
@@ -154,7 +155,7 @@ def test_a_file_shrinks_while_it_is_open(tmp_path: Path) -> None:
     path = tmp_path / "s.db"
     store = Store.open(FileFactory(path), OWNER)
     rows = [PastRow(b"%d" % number, bytes(1000), 2, 2 + number, 1, 0, 3 + number) for number in range(4000)]
-    store.write(Delta({}, rows, {}, MachineState(1, 5000, bytes(16))))
+    store.write(Delta({}, rows, {}, MachineState(1, 5000, bytes(16), HIGHEST)))
     store.checkpoint()
     before = path.stat().st_size
     steps = 1
@@ -189,7 +190,7 @@ def test_rows_ended_by_one_revision_stay_in_one_run_beyond_its_limit(monkeypatch
     store = Store.open(MemoryFactory(), OWNER)
     ends = [3] * 4 + [4] * 25 + [5] * 12 + [6] * 2
     rows = [PastRow(b"%d" % number, b"", 2, 2, 1, 0, end) for number, end in enumerate(ends)]
-    store.write(Delta({}, rows, {}, MachineState(1, 6, bytes(16))))
+    store.write(Delta({}, rows, {}, MachineState(1, 6, bytes(16), HIGHEST)))
     assert runs_of(store) == [(4, 29), (5, 12), (6, 2)]
     assert all(store.get_at(row.key, row.end_revision - 1) == row[:END] for row in rows)
     assert not any(store.get_at(row.key, row.end_revision) for row in rows)
@@ -201,6 +202,6 @@ def test_large_runs_are_not_rewritten(monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store.open(MemoryFactory(), OWNER)
     for slot, size in enumerate((100, 100, 900, 100, 2000, 100), 1):
         row = PastRow(b"key", bytes(size), 2, 2 * slot, 1, 0, 2 * slot + 1)
-        store.write(Delta({}, [row], {}, MachineState(slot, 2 * slot + 1, bytes(16))))
+        store.write(Delta({}, [row], {}, MachineState(slot, 2 * slot + 1, bytes(16), HIGHEST)))
     assert runs_of(store) == [(5, 2), (7, 1), (9, 1), (11, 1), (13, 1)]
     store.close()

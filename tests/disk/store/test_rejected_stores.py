@@ -17,6 +17,7 @@ from ostraka_server.disk.store import (
     check_sqlite,
     schema,
 )
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 
 OWNER = Owner(cluster="c", node="n1", group=1)
@@ -28,7 +29,7 @@ def path(tmp_path: Path) -> Path:
     path = tmp_path / "group-1.sqlite"
     store = Store.open(FileFactory(path), OWNER)
     rows = [Row(b"%d" % number, bytes(500), 2, 2, 1) for number in range(100)]
-    store.write(Delta({row.key: row for row in rows}, (), {}, MachineState(1, 2, bytes(16))))
+    store.write(Delta({row.key: row for row in rows}, (), {}, MachineState(1, 2, bytes(16), HIGHEST)))
     store.close()
     return path
 

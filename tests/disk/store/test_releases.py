@@ -11,6 +11,7 @@ import pytest
 
 from ostraka_server.disk.store import FileFactory, Owner, Store, complete, copy_for_child, take
 from ostraka_server.disk.store.factory import PAGE_BYTES
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 from tests.past_rows import PastRow
 from tests.upgrade.releases import PREVIOUS, wheel
@@ -71,7 +72,7 @@ def check_and_empty(factory: FileFactory, owner: Owner) -> None:
     """Check that the store holds `KEYS`, and that it returns their space when they are deleted."""
     with closing(Store.open(factory, owner)) as store:
         assert [store.get(key)[1] for key in KEYS] == [key * 250 for key in KEYS]
-        store.write(Delta(dict.fromkeys(KEYS), (), {}, MachineState(9, 9, bytes(16))))
+        store.write(Delta(dict.fromkeys(KEYS), (), {}, MachineState(9, 9, bytes(16), HIGHEST)))
         while store.reclaim(9, 128) or store.trim(256):
             pass
         assert factory.size < 100_000
@@ -84,7 +85,9 @@ def test_stores_and_snapshots_pass_in_both_directions(released_page_bytes: int, 
     new, old, receiver, child = (FileFactory(tmp_path / f"{name}.db") for name in ("new", "old", "mine", "child"))
     with closing(Store.open(new, NEW)) as store:
         past = [PastRow(key, key * 32, 2, 2, 1, 0, 3) for key in KEYS]
-        store.write(Delta({key: Row(key, key * 250, 2, 3, 2) for key in KEYS}, past, {}, MachineState(1, 3, bytes(16))))
+        store.write(
+            Delta({key: Row(key, key * 250, 2, 3, 2) for key in KEYS}, past, {}, MachineState(1, 3, bytes(16), HIGHEST))
+        )
         assert not store.trim(256)
         digest = take(new).digest
 
@@ -115,7 +118,9 @@ def test_stores_and_snapshots_pass_in_both_directions(released_page_bytes: int, 
 def test_the_documented_conversion_gives_an_existing_store_the_new_page_size(tmp_path: Path) -> None:
     factory = FileFactory(tmp_path / "old.db", page_bytes=4096)
     with closing(Store.open(factory, OLD)) as store:
-        store.write(Delta({key: Row(key, key * 250, 2, 2, 1) for key in KEYS}, (), {}, MachineState(1, 2, bytes(16))))
+        store.write(
+            Delta({key: Row(key, key * 250, 2, 2, 1) for key in KEYS}, (), {}, MachineState(1, 2, bytes(16), HIGHEST))
+        )
     before = factory.size
     with closing(sqlite3.connect(factory.name)) as connection:
         connection.executescript("PRAGMA journal_mode = DELETE; PRAGMA page_size = 8192; VACUUM")

@@ -84,7 +84,7 @@ def image():
     rows = [Row(b"key %d" % number, b"v" * number, 2, (1 << 40) + number, 3) for number in range(9)]
     rows = [row._replace(lease=7) if number in (0, 3, 4, 8) else row for number, row in enumerate(rows)]
     with closing(Store.open(factory, OWNER)) as store:
-        flush(store, Delta({row.key: row for row in rows}, (), {}, MachineState(1, 1 << 41, b"")))
+        flush(store, Delta({row.key: row for row in rows}, (), {}, MachineState(1, 1 << 41, b"", HIGHEST)))
         store._writer.executescript(
             """PRAGMA writable_schema = ON;
             UPDATE sqlite_schema SET sql = replace(replace(replace(sql, 'STRICT,', ''), 'STRICT', ''), 'NOT NULL', '')

@@ -12,6 +12,7 @@ import pytest
 from bench import store_space
 from ostraka_server.disk.store import FileFactory, Owner, Store, StoreError, trimming
 from ostraka_server.disk.store.factory import PAGE_BYTES
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 from tests.past_rows import PastRow
 
@@ -21,7 +22,7 @@ DATA_BYTES = sum(len(row.key) + len(row.value) for row in ROWS)
 
 
 def state(slot: int) -> MachineState:
-    return MachineState(slot, slot + 2, bytes(16))
+    return MachineState(slot, slot + 2, bytes(16), HIGHEST)
 
 
 @pytest.fixture(params=[4096, PAGE_BYTES], ids=["pages of earlier releases", "new pages"])

@@ -11,6 +11,7 @@ import pytest
 from ostraka_server.disk.store import ConnectionFactory, FileFactory, MemoryFactory, Owner, Store, StoreError
 from ostraka_server.disk.store import factory as factory_module
 from ostraka_server.disk.store.statements import ROWS_MAX
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, KeyFilter, MachineState, Row
 
 OWNER = Owner(cluster="18446744073709551615", node="n1", group=1)
@@ -35,7 +36,7 @@ def row(key: bytes, value: bytes = b"v", version: int = 1) -> Row:
 
 def delta(slot: int, *rows: Row, deleted: tuple[bytes, ...] = ()) -> Delta:
     changes: dict[bytes, Row | None] = {each.key: each for each in rows}
-    return Delta({**changes, **dict.fromkeys(deleted)}, (), {}, MachineState(slot, slot + 1, DIGEST))
+    return Delta({**changes, **dict.fromkeys(deleted)}, (), {}, MachineState(slot, slot + 1, DIGEST, HIGHEST))
 
 
 def keys(store: Store, start: bytes = b"", end: bytes | None = None) -> list[bytes]:
@@ -53,7 +54,7 @@ def test_a_new_store_has_no_state_and_no_rows(store: Store) -> None:
 def test_write_updates_rows_and_state_together(store: Store) -> None:
     store.write(delta(5, row(b"a", b""), row(b"b", b"\0\xff")))
     store.write(delta(9, row(b"b", b"new", 2), row(b"c"), deleted=(b"a", b"never there")))
-    assert store.state() == MachineState(9, 10, DIGEST)
+    assert store.state() == MachineState(9, 10, DIGEST, HIGHEST)
     assert store.get(b"a") is None
     assert store.get(b"b") == row(b"b", b"new", 2)
     assert keys(store) == [b"b", b"c"]
@@ -65,11 +66,11 @@ def test_a_write_that_fails_changes_nothing_and_can_be_repeated(store: Store) ->
     store._writer.execute("CREATE TEMP TRIGGER last BEFORE INSERT ON state BEGIN SELECT RAISE(ABORT, 'no room'); END")
     with pytest.raises(StoreError, match="cannot be read or written: no room"):
         store.write(change)
-    assert (store.state(), keys(store)) == (MachineState(5, 6, DIGEST), [b"a"])
+    assert (store.state(), keys(store)) == (MachineState(5, 6, DIGEST, HIGHEST), [b"a"])
     store._writer.execute("DROP TRIGGER last")
     for _ in range(2):
         store.write(change)
-    assert (store.state(), keys(store)) == (MachineState(6, 7, DIGEST), [b"b"])
+    assert (store.state(), keys(store)) == (MachineState(6, 7, DIGEST, HIGHEST), [b"b"])
 
 
 def format_of(store: Store) -> str:
@@ -149,7 +150,7 @@ def test_file_persists_and_its_wal_is_merged_on_close(tmp_path: Path) -> None:
     store.close()
     assert [each.name for each in path.parent.iterdir()] == [path.name]
     again = Store.open(FileFactory(path), OWNER)
-    assert (again.state(), again.get(b"a")) == (MachineState(7, 8, DIGEST), row(b"a"))
+    assert (again.state(), again.get(b"a")) == (MachineState(7, 8, DIGEST, HIGHEST), row(b"a"))
     again.close()
 
 
@@ -170,7 +171,7 @@ def test_serialized_image_can_be_reopened() -> None:
     image = factory.serialize()
     store.write(delta(8, row(b"b")))
     again = Store.open(MemoryFactory(image), OWNER)
-    assert (again.state(), keys(again)) == (MachineState(7, 8, DIGEST), [b"a"])
+    assert (again.state(), keys(again)) == (MachineState(7, 8, DIGEST, HIGHEST), [b"a"])
     again.write(delta(8, *(row(b"%d" % each, bytes(5000)) for each in range(100))))
     assert again.count(b"", None) == (101, 8)
     store.close()

@@ -82,6 +82,14 @@ CREATE TABLE record (
 )
 
 
+class StoredState(NamedTuple):
+    """The part of a `MachineState` that the state table holds. The feature level is the store's format."""
+
+    applied_slot: int
+    revision: int
+    digest: bytes
+
+
 class Owner(NamedTuple):
     """The cluster, node and group whose state a store holds."""
 
@@ -233,7 +241,7 @@ class Totals(NamedTuple):
     record: Total = Total()
 
 
-def read_state(connection: sqlite3.Connection, store_name: str) -> tuple[MachineState | None, Totals]:
+def read_state(connection: sqlite3.Connection, store_name: str) -> tuple[StoredState | None, Totals]:
     """Return a store's applied slot, revision and state hash, and each table's row count and CRC sum.
 
     A store that was never written yields None and zero counts.
@@ -250,13 +258,13 @@ def read_applied_slot(connection: sqlite3.Connection, store_name: str) -> int:
     return 0 if state is None else state.applied_slot
 
 
-def checked_state(row: Sequence[Any], store_name: str) -> tuple[MachineState, Totals]:
+def checked_state(row: Sequence[Any], store_name: str) -> tuple[StoredState, Totals]:
     """Verify the CRC of the row that holds a store's applied slot and table checksums, and decode it.
 
     Raises DamagedStore.
     """
     applied_slot, revision, digest, kv_rows, kv_crcs, past_rows, past_crcs, record_rows, record_crcs, crc = row
-    state = MachineState(applied_slot, revision, digest)
+    state = StoredState(applied_slot, revision, digest)
     totals = Totals(Total(kv_rows, kv_crcs), Total(past_rows, past_crcs), Total(record_rows, record_crcs))
     try:
         if crc == _state_crc(state, totals):
@@ -266,7 +274,7 @@ def checked_state(row: Sequence[Any], store_name: str) -> tuple[MachineState, To
     raise DamagedStore(store_name, "checksum mismatch in the state table")
 
 
-def write_state(connection: sqlite3.Connection, state: MachineState, totals: Totals) -> None:
+def write_state(connection: sqlite3.Connection, state: StoredState | MachineState, totals: Totals) -> None:
     """Store a shard's applied slot, revision and state hash, and each table's row count and CRC sum.
 
     Raises sqlite3.Error.
@@ -275,7 +283,7 @@ def write_state(connection: sqlite3.Connection, state: MachineState, totals: Tot
     connection.execute(f"INSERT OR REPLACE INTO state (id, {STATE_COLUMNS}) VALUES ({placeholders(row)})", row)
 
 
-def _state_crc(state: MachineState, totals: Totals) -> int:
+def _state_crc(state: StoredState | MachineState, totals: Totals) -> int:
     numbers = (state.applied_slot, state.revision, *chain.from_iterable(totals))
     return crc32(_STATE_NUMBERS.pack(*numbers), crc32(state.digest))
 
