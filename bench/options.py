@@ -1,7 +1,4 @@
-"""The command line of the load generator.
-
-The clients of a paired run import this module with the SDK of another release, so private modules are imported late.
-"""
+"""The command line of the load generator."""
 
 import argparse
 import math
@@ -10,6 +7,8 @@ from dataclasses import MISSING, fields
 from pathlib import Path
 
 from bench.workload import OPERATIONS, Operation, Workload
+from ostraka._core.routing.endpoints import endpoints_of
+from ostraka._util.parsing.durations import duration
 
 BALANCERS = ("round_robin", "random", "weighted", "least_loaded", "leader")
 
@@ -92,8 +91,6 @@ def mix_of(text: str) -> dict[Operation, float]:
 
 def addresses(text: str) -> list[str]:
     """Parse a list of endpoints such as `db1:7401,db2:7401`."""
-    from ostraka._core.routing.endpoints import endpoints_of
-
     try:
         return endpoints_of(text, None, None)
     except ValueError as error:
@@ -132,8 +129,6 @@ def seconds(text: str) -> float:
 
 
 def seconds_or_0(text: str) -> float:
-    from ostraka._util.parsing.durations import duration
-
     try:
         return duration(text).total_seconds()
     except ValueError as error:

@@ -179,7 +179,6 @@ class Ostraka(Cluster):
         return time.monotonic() - began
 
     def elections(self) -> float:
-        # A node of a release before 0.9 also counts each change of the voters.
         return sum(_samples(self._http_address(HOME), "ostraka_group_leaders_total"))
 
     def rejections(self) -> float:

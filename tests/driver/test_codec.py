@@ -128,10 +128,3 @@ def test_acknowledgements_report_orphans_alone_and_in_a_batch() -> None:
     beats = [(group, m.HeartbeatAck(Ballot(1, 1, 6), 1, 1, last_orphan=slot)) for group, slot in ((1, 0), (2, 7))]
     assert [(group, ack) for group, *_, ack in codec.decode_all(codec.encode_beats(5, 6, beats))] == beats
     assert [codec.decode(codec.encode(group, 5, 6, ack))[-1].last_orphan for group, ack in beats] == [0, 7]
-
-
-def test_the_fields_whose_absence_marks_an_old_node_for_release_0_9_are_sent() -> None:
-    ballot = Ballot(1, 1, 6)
-    ack = wire.Message.FromString(codec.encode(1, 5, 6, m.HeartbeatAck(ballot, 1, 1, is_syncing=False)))
-    fetch = wire.Message.FromString(codec.encode(1, 5, 6, m.Fetch(ballot, 1)))
-    assert ack.heartbeat_ack.HasField("is_syncing") and fetch.fetch.is_pipelined

@@ -23,7 +23,7 @@ def decoders() -> list[Decoder]:
         for hello in (
             hello_of(FOUNDERS[1], (), seen=[{"node": "n1", "sequence": 7}]),
             hello_of(FOUNDERS[1], directory=DIRECTORY.encode(), addresses=passed_on, zone="a", http_address="h:1"),
-            hello_of(identity(5), (), joins=True, problem="none", free_bytes=5),
+            hello_of(identity(5), (), problem="none", free_bytes=5),
         )
     ]
     invitation = hello_of(FOUNDERS[1])

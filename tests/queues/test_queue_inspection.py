@@ -10,7 +10,6 @@ from ostraka._aio.queue.inspection import Inspector
 from ostraka._protocol.queue_keys import CLAIM, Entry, Keys
 from ostraka.errors import QueueEmpty
 from ostraka.txn import Enqueue
-from ostraka_server.machine.mvcc import range_scan
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
 from tests.rigs.transport.real_node import EPOCH_MS, NodeTransport
@@ -30,11 +29,9 @@ async def connected(clock):
 
 
 @pytest.mark.parametrize("failed", [0, 3, 40])
-@pytest.mark.parametrize("node", ["current", "split", "without filters"])
+@pytest.mark.parametrize("node", ["current", "split"])
 @virtual_time
-async def test_counts_are_exact_wherever_the_running_and_the_oldest_jobs_are(clock, failed, node, monkeypatch):
-    if node == "without filters":  # Release 0.9 ignores them.
-        monkeypatch.setattr(range_scan, "_key_filter", lambda request: None)
+async def test_counts_are_exact_wherever_the_running_and_the_oldest_jobs_are(clock, failed, node):
     ages = {700: 50, 1100: 90}
     jobs = {number: KEYS.ready(Entry(number, EPOCH_MS - 1000 * ages.get(number, 1))) for number in range(100, 1300)}
     claims = [jobs[number] + CLAIM for number in (*range(100, 130), 900, 1299)]
@@ -81,7 +78,7 @@ async def test_a_delayed_job_is_cancelled_without_a_search(clock, how, monkeypat
 @virtual_time
 async def test_a_delayed_job_without_an_index_is_found_by_the_node(clock):
     async with connected(clock) as (client, queue, rows):
-        # The index would make this transaction too large, so its jobs are like those of release 0.9.
+        # The index would make this transaction too large, so its jobs have no entries there.
         ids = (await client.txn(then=[Enqueue(queue, "job", delay=60) for _ in range(128)])).results
         rows.clear()
         assert await queue.delete(ids[100])

@@ -1,7 +1,7 @@
 """Applies log entries to the state machine of whichever release is on the import path.
 
 Run as a script, it reads a JSON list of logs from standard input, each a list of entries in hexadecimal, and prints
-what `replay` returns for each. It may import only what every stored release has.
+what `replay` returns for each. It may import only what the previous release has too.
 """
 
 import dataclasses
@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from google.protobuf.message import Message
 
 from ostraka_server import machine
+from ostraka_server.values import EMPTY_STATE
 
 
 class EmptyBase:
@@ -50,10 +51,6 @@ class EmptyBase:
 
 def empty_machine():
     """Return a state machine that has applied nothing."""
-    try:
-        from ostraka_server.values import EMPTY_STATE
-    except ImportError:  # The release of feature level 4 keeps it in the machine package.
-        from ostraka_server.machine import EMPTY_STATE
     return machine.Machine(EmptyBase(), EMPTY_STATE)
 
 

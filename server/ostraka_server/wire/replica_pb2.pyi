@@ -287,7 +287,7 @@ Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
 @_typing.final
 class HeartbeatAck(_message.Message):
     """`is_behind` is a hint for leader transfers (paxos/lag.py).
-    `is_syncing` is a hint for retransmissions (paxos/follower.py). It is always set, as release 0.9 expects.
+    `is_syncing` is a hint for retransmissions (paxos/follower.py).
     `last_orphan` is a hint for deciding the slots of earlier leaders (paxos/leadership.py).
     """
 
@@ -309,38 +309,31 @@ class HeartbeatAck(_message.Message):
         nonce: _builtins.int = ...,
         decided_through: _builtins.int = ...,
         is_behind: _builtins.bool = ...,
-        is_syncing: _builtins.bool | None = ...,
+        is_syncing: _builtins.bool = ...,
         last_orphan: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing", "is_syncing", b"is_syncing"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing", "decided_through", b"decided_through", "is_behind", b"is_behind", "is_syncing", b"is_syncing", "last_orphan", b"last_orphan", "nonce", b"nonce"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided_through", b"decided_through", "is_behind", b"is_behind", "is_syncing", b"is_syncing", "last_orphan", b"last_orphan", "nonce", b"nonce"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__is_syncing: _TypeAlias = _typing.Literal["is_syncing"]  # noqa: Y015
-    _WhichOneofArgType__is_syncing: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_syncing) -> _WhichOneofReturnType__is_syncing | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HeartbeatAck: _TypeAlias = HeartbeatAck  # noqa: Y015
 
 @_typing.final
 class Fetch(_message.Message):
-    """`is_pipelined` is always true. Release 0.9 would otherwise respond with only one batch (driver/fetches.py)."""
-
     DESCRIPTOR: _descriptor.Descriptor
 
     FIRST_FIELD_NUMBER: _builtins.int
-    IS_PIPELINED_FIELD_NUMBER: _builtins.int
     first: _builtins.int
-    is_pipelined: _builtins.bool
     def __init__(
         self,
         *,
         first: _builtins.int = ...,
-        is_pipelined: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "is_pipelined", b"is_pipelined"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1437,11 +1430,9 @@ class Hello(_message.Message):
     CLUSTER_LEVEL_FIELD_NUMBER: _builtins.int
     ASKED_LEVEL_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
-    SENDS_REPORTS_FIELD_NUMBER: _builtins.int
     RECEIVER_FIELD_NUMBER: _builtins.int
     DIRECTORY_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
-    JOINS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     ASKED_WITHOUT_FIELD_NUMBER: _builtins.int
@@ -1465,16 +1456,12 @@ class Hello(_message.Message):
     """The highest feature level to which this node was asked to raise all groups."""
     zone: _builtins.str
     """The zone in the node's configuration."""
-    sends_reports: _builtins.bool
-    """Always true. Release 0.9 would otherwise expect no Report from this node."""
     receiver: _builtins.str
     """The node that the sender intended to connect to. It is empty in a probe, which only exchanges Hellos, and in a
     response.
     """
     directory: _builtins.bytes
     """The newest stored version of the node directory that the sender knows, as a serialized Directory, if there is one."""
-    joins: _builtins.bool
-    """True if the sender forms no cluster without `ostraka init`. Only release 0.9 reads it, and can leave it unset."""
     problem: _builtins.str
     """Set by a pending node: why it must not be admitted, if it knows a reason."""
     free_bytes: _builtins.int
@@ -1522,11 +1509,9 @@ class Hello(_message.Message):
         cluster_level: _builtins.int = ...,
         asked_level: _builtins.int = ...,
         zone: _builtins.str = ...,
-        sends_reports: _builtins.bool = ...,
         receiver: _builtins.str = ...,
         directory: _builtins.bytes = ...,
         addresses: _abc.Iterable[Global___PeerAddress] | None = ...,
-        joins: _builtins.bool = ...,
         problem: _builtins.str = ...,
         free_bytes: _builtins.int | None = ...,
         asked_without: _abc.Iterable[_builtins.str] | None = ...,
@@ -1538,7 +1523,7 @@ class Hello(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "free_bytes", b"free_bytes", "self", b"self"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "access_exposure", b"access_exposure", "addresses", b"addresses", "asked_level", b"asked_level", "asked_without", b"asked_without", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "directory", b"directory", "etcd_address", b"etcd_address", "etcd_http_address", b"etcd_http_address", "feature_level", b"feature_level", "format", b"format", "found_cluster", b"found_cluster", "free_bytes", b"free_bytes", "http_address", b"http_address", "joins", b"joins", "members", b"members", "problem", b"problem", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "sends_reports", b"sends_reports", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "access_exposure", b"access_exposure", "addresses", b"addresses", "asked_level", b"asked_level", "asked_without", b"asked_without", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "directory", b"directory", "etcd_address", b"etcd_address", "etcd_http_address", b"etcd_http_address", "feature_level", b"feature_level", "format", b"format", "found_cluster", b"found_cluster", "free_bytes", b"free_bytes", "http_address", b"http_address", "members", b"members", "problem", b"problem", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
     _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015

@@ -170,11 +170,11 @@ def test_upgrade_shows_the_progress_of_conversions(cluster: Runner, client: Fake
     ]
 
 
-def test_upgrade_names_the_old_nodes_that_would_not_start_without_tls(cluster: Runner, client: FakeClient) -> None:
+def test_upgrade_names_the_nodes_that_are_too_old_for_a_rolling_upgrade(cluster: Runner, client: FakeClient) -> None:
     client.statuses["h:7401"].feature_level = 17
     client.statuses["h:7402"].feature_level = 16
     (warning,) = json.loads(cluster("upgrade", "--json").out)["warnings"]
-    assert warning.startswith("n2 has no TLS") and "require_tls = false" in warning
+    assert warning.startswith("n2 runs release 0.9, but a rolling upgrade to release 0.11 starts at release 0.10")
     assert warning in " ".join(cluster("upgrade").out.decode().split())
 
 

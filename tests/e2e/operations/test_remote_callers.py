@@ -199,49 +199,12 @@ def test_the_http_port_shows_names_only_with_a_client_certificate(site: Site, ce
     assert 'prefix="hidden-' in public and "patients" not in public
 
 
-def test_the_commands_say_that_a_node_of_the_last_release_would_refuse_its_callers(
-    site: Site, certs: Path, last_release: Sequence[str]
-) -> None:
-    site.configure(1, tls_settings(certs))
-    site.start(1, last_release)
-    site.ostraka(f"--ca {certs}/ca.crt init --timeout 60")
-
-    report = site.ostraka(f"--ca {certs}/ca.crt upgrade")
-    assert "n1 serves callers without a token" in report and "n1 has no tls.node_names" in report
-    assert "would be refused" in site.ostraka(f"serve --check --config {site.file(1)}", Exit.REFUSED)
-
-    # The remedy that both name also works before the upgrade.
-    token = site.directory / "ada.token"
-    steps = "role grant admins admin", "user add ada --role admins", f"token create ada --output {token}"
-    for command in "health --wait 60s", *steps, f"--token-file {token} access on":
-        site.ostraka(f"--ca {certs}/ca.crt {command}")
-    ada = f"--ca {certs}/ca.crt --token-file {token}"
-    assert "serves callers" not in site.ostraka(f"{ada} upgrade")
-    site.ostraka(f"serve --check --config {site.file(1)}")
-    site.stop(1)
-    site.start(1)
-    site.ostraka(f"{ada} health --wait 60s")
-
-
 def test_a_cluster_without_tls_upgrades_and_rolls_back_under_load(site: Site, last_release: Sequence[str]) -> None:
-    site.configure(3)
+    site.configure(3, "require_tls = false\n")
     for number in 1, 2, 3:
         site.start(number, last_release)
     site.ostraka("init --timeout 60")
     site.ostraka("health --wait 60s")
-
-    assert site.ostraka("upgrade").count("unless you set require_tls = false") == 3
-    assert "set require_tls = false" in site.ostraka(f"serve --check --config {site.file(1)}", Exit.USAGE)
-
-    site.stop(1)
-    before = site.contents(1)
-    assert "set require_tls = false" in site.ostraka(f"serve --config {site.file(1)}", Exit.USAGE)
-    assert site.contents(1) == before
-    site.start(1, last_release)
-    site.ostraka("health --wait 60s")
-
-    site.configure(3, "require_tls = false\n")
-    site.ostraka(f"serve --check --config {site.file(1)}")
 
     command = *site.inside, *KILL_WITH_PARENT, *last_release, sys.executable, "-c", WRITER, f"{HOST}:7401"
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment()) as writer:
@@ -252,4 +215,3 @@ def test_a_cluster_without_tls_upgrades_and_rolls_back_under_load(site: Site, la
             site.ostraka("health --wait 60s")
         site.ostraka("upgrade --finish")
     assert writer.returncode == 0
-    assert "require_tls" not in site.ostraka("upgrade")

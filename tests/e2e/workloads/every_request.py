@@ -10,13 +10,9 @@ from datetime import UTC, datetime
 
 import ostraka
 from ostraka import txn
+from ostraka._transport.grpc import GrpcTransport
 from ostraka.aio import Client
 from ostraka.errors import Compacted
-
-try:
-    from ostraka._transport.grpc import GrpcTransport
-except ModuleNotFoundError:  # The SDK of 0.9 has the transport in another package.
-    from ostraka.transport.grpc import GrpcTransport
 
 TIMEOUT_S = 30.0
 

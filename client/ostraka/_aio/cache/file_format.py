@@ -5,7 +5,7 @@
     ENTRIES                    a `RangeResponse` of the public API, of which only `kvs` is set
 
 The first line and the header's `format` are the same in every format. Keys in the header are hexadecimal.
-The members `absent` and `kept` are optional, because release 0.9 neither writes nor reads them.
+The members `absent` and `kept` are optional, because the files of release 0.9 lack them.
 """
 
 import json

@@ -111,9 +111,6 @@ class VersionWalk:
             self._pages_after = max(after + 1, error.compact_revision)
             return []
 
-        if len(changes.written_unix_ms) != len(changes.events):  # A node of release 0.9 has only the time of a read.
-            self._can_page = False
-            return []
         if changes.through < until:  # The response lacks the newest versions, which must be returned first.
             self._page_revisions = (changes.through - after) // 2
             return []

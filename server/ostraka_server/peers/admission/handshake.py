@@ -158,10 +158,8 @@ class Handshake:
             cluster_level=self.levels.cluster_level,
             asked_level=self.levels.requested_level,
             asked_without=sorted(self.levels.excluded_nodes),
-            sends_reports=True,  # Release 0.9 expects no reports without it.
             directory=directory.encode() if directory.is_stored else b"",
             addresses=addresses,
-            joins=True,  # Otherwise release 0.9 would form a cluster with this node, without `ostraka init`.
             problem=application.problem if application else "",
             found_cluster=application.cluster if application else 0,
             free_bytes=application.free_bytes if application else None,

@@ -106,13 +106,10 @@ async def test_a_history_includes_the_write_at_the_compaction_revision(clock, se
             revisions.pop()
 
 
-@pytest.mark.parametrize("has_times", [True, False])
 @virtual_time
-async def test_a_long_history_is_read_in_pages_with_its_times(clock, has_times, monkeypatch):
+async def test_a_long_history_is_read_in_pages_with_its_times(clock, monkeypatch):
     def record(call, reply, now):
         requests.append(call)
-        if not has_times and reply.HasField("changes"):  # This is the response of release 0.9.
-            reply.changes.ClearField("written_unix_ms")
 
     monkeypatch.setattr(StoppedWall, "unix_ms", lambda _: EPOCH_MS + int(1000 * clock.now()))
     requests = []
@@ -131,7 +128,7 @@ async def test_a_long_history_is_read_in_pages_with_its_times(clock, has_times, 
     assert [each.revision for each in found] == revisions[:101]
     assert [each.value for each in found] == [b"%d" % n if n % 10 else b"" for n in range(119, 18, -1)]
     assert 9 <= (found[0].time - found[99].time).total_seconds() <= 11
-    assert (len(requests) <= 10) == has_times
+    assert len(requests) <= 10
 
 
 @virtual_time
