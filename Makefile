@@ -36,7 +36,6 @@ help: ## List the targets
 # This file is a symbolic link to a specific Python. If that Python is too old or has been uninstalled, .venv is recreated.
 $(BIN)/python: $(shell $(BIN)/python $(IS_NEW_ENOUGH) || echo outdated)
 	@$(PYTHON) $(IS_NEW_ENOUGH) || $(NO_PYTHON)
-	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || scripts/apt-install python$(PYTHON_VERSION)-venv
 	@echo 'Creating .venv'
 	@$$($(PYTHON) -c 'import os, sys; print(os.path.realpath(sys.executable))') -m venv --clear .venv
 

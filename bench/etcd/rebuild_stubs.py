@@ -3,7 +3,7 @@
     python rebuild_stubs.py PACKAGES_DIRECTORY
 
 The released modules need protobuf 3.20 or the slow pure-Python implementation, and protobuf 3.20 has no native wheels
-for Python 3.11 or later. The package contains no .proto files, so the new modules are built from the descriptors that
+for a current Python. The package contains no .proto files, so the new modules are built from the descriptors that
 the old ones embed. The messages and the rest of the library stay the same.
 """
 

@@ -1,6 +1,6 @@
 # An image with the Ostraka server, the command line and rclone. Build it from the root of the repository:
 #   docker build --file deploy/container/Dockerfile --tag ostraka .
-ARG PYTHON=3.13
+ARG PYTHON=3.15
 
 FROM python:${PYTHON}-slim AS build
 WORKDIR /source

@@ -7,7 +7,6 @@ deltas that a flush writes.
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import partial
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from ostraka._protocol.row_hash import checksum, combine
@@ -81,7 +80,7 @@ row_of: Final[Callable[[Iterable[Any]], Row]] = partial(tuple.__new__, Row)
 type LeaseIds = Mapping[bytes, int]
 """The lease id of each key whose current row has one."""
 
-NO_LEASES: Final[LeaseIds] = MappingProxyType({})
+NO_LEASES: Final[LeaseIds] = frozendict()
 
 
 def with_leases(rows: Iterable[Row], leases: LeaseIds) -> list[Row]:

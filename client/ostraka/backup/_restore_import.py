@@ -7,7 +7,7 @@ import sqlite3
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import closing
-from itertools import groupby, islice
+from itertools import batched, groupby
 from operator import itemgetter
 from typing import Final
 
@@ -135,11 +135,10 @@ class _Importer:
 
     async def add_leases(self, key: bytes, leases: Iterable[RestoredLease], batch_bytes: int) -> None:
         """Import leases, or links between their copies, into the shard of `key`."""
-        remaining = iter(leases)
         # A lease can name every shard, with up to 2 bytes for each number.
         lease_bytes = _ROW_BYTES + _OWNER_BYTES + 2 * len(self.starts)
         count = max(1, batch_bytes // lease_bytes)
-        while batch := list(islice(remaining, count)):
+        for batch in batched(leases, count, strict=False):
             request = RestoreImportRequest(key=key, run=self._run, leases=batch)
             await self._steps.write(Command(restore_import=request), key)
 

@@ -78,7 +78,8 @@ def forbid_resumption(context: ssl.SSLContext) -> None:
 
 def chain_in(session: ssl.SSLObject) -> bytes:
     """Return the peer's certificate in PEM, followed by the intermediate CAs that it has sent."""
-    connection: Any = vars(session)["_sslobj"]  # The public method get_unverified_chain needs Python 3.13.
+    # The public method get_unverified_chain raises an error if the client has sent no certificate.
+    connection: Any = vars(session)["_sslobj"]
     chain = connection.get_unverified_chain() or ()
     # Python puts None in place of the certificate of a client that has sent none.
     return "".join(certificate.public_bytes() for certificate in filter(None, chain)).encode()

@@ -243,7 +243,7 @@ async def test_expired_unsent_calls_count_toward_the_limit_until_the_stream_resu
     assert (await connection.call(put(b"one more"), 5.0)).error.detail.reason == pb.OVERLOADED
     node.streams[0].pause.set()
     await asyncio.gather(*blocking)
-    await turns()  # Since Python 3.12, `gather` does not yield if its tasks are done.
+    await turns()  # `gather` does not yield if its tasks are done.
     assert (await connection.call(put(b"k"), 5.0)).WhichOneof("result") == "put"
     await connection.close()
 

@@ -14,7 +14,7 @@ build_the_image() {
   version=$(sed -n 's/^ARG PYTHON=//p' deploy/container/Dockerfile)
   "python$version" --version
   base=python:$version-slim
-  docker image inspect "$base" &>/dev/null || docker import --change 'ENV PATH=/usr/sbin:/usr/bin' /srv/image.tar "$base"
+  docker image inspect "$base" &>/dev/null || docker import --change 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin' /srv/image.tar "$base"
   build=$(grep -o 'docker build .*' deploy/container/Dockerfile)
   $build
 }

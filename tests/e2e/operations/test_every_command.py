@@ -1,4 +1,4 @@
-"""Every command runs once on the newest Python, with unpinned dependencies and with warnings as errors.
+"""Every command runs once, with unpinned dependencies and with warnings as errors.
 
 The working directory has a module with the name of each standard module, and no process may import one of them.
 """
@@ -22,7 +22,7 @@ from tests.etcd.servers import running_etcd
 from tests.processes import in_background
 from tests.repo.sources import ROOT
 
-PREFIX = ROOT / ".venv" / "python-unpinned"
+PREFIX = ROOT / ".venv" / "unpinned"
 """`scripts/tools` installs this environment."""
 
 COMPLAINT = re.compile(r"\b[A-Z]\w+Warning\b|Traceback|Exception ignored")
@@ -167,7 +167,7 @@ def failures_of(script: str, directory: Path, variables: dict[str, str]) -> Iter
 @pytest.mark.first
 def test_every_command_works_without_a_warning(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     if not (PREFIX / ".installed").exists():
-        pytest.skip("the newest Python is not installed: run `make tools`")
+        pytest.skip("the newest dependencies are not installed: run `make tools`")
     for name in sys.stdlib_module_names:
         (tmp_path / f"{name}.py").write_text("raise SystemExit(f'{__file__} was imported')")
 

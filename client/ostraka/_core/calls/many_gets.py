@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import groupby, islice
+from itertools import batched, groupby
 from math import inf
 from typing import Final
 
@@ -126,8 +126,7 @@ class ManyGets:
         def batches_of(window: list[bytes]) -> Iterator[list[bytes]]:
             # The position may have been taken before or after a split that the router knows.
             for _, grouped in groupby(window, lambda key: (bisect_right(starts, key), shard_of(key))):
-                while batch := list(islice(grouped, CALLS_MAX)):
-                    yield batch
+                yield from map(list, batched(grouped, CALLS_MAX, strict=False))
 
         read_batch = partial(self._batcher.get_batch_at, position)
         bulk = BulkRead(read_batch, batches_of, WindowSize(), self._pacer, self._next_timeout())

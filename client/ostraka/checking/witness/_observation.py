@@ -8,7 +8,7 @@ from ostraka.checking._calls import OpenCall, Outcome, Recorded, Stamps
 
 
 @public("ostraka.checking.witness")
-@dataclass(frozen=True)  # With slots, `Observation[Request, Answer](...)` fails on Python 3.11.
+@dataclass(frozen=True, slots=True)
 class Observation[Request, Answer](Recorded):
     """One recorded client call, with its request and result, as input for `check_witness`.
 

@@ -27,7 +27,7 @@ import sqlite3
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from itertools import islice
+from itertools import batched
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -138,7 +138,7 @@ def _insert(connection: sqlite3.Connection, run: int, by_key: Sequence[PastField
     """Pack sorted versions into blocks of a run, and return `total` with their row count and CRC sum added."""
     (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     encoded = (blocks.encode(run, block) for block in with_pauses(blocks.cut(by_key, page_bytes)))
-    while batch := list(islice(encoded, WRITTEN_BLOCKS_MAX)):
+    for batch in batched(encoded, WRITTEN_BLOCKS_MAX, strict=False):
         insert(connection, f"INSERT INTO past ({COLUMNS})", batch)
         total = total.plus(_total_of(batch))
     return total

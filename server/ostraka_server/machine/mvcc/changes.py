@@ -7,7 +7,6 @@ Rule 3. A page ends between two revisions, unless its first revision alone excee
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from types import MappingProxyType
 from typing import NamedTuple
 
 from ostraka_server.values import END, KEY, VALUE, PastFields, Row
@@ -62,7 +61,7 @@ class ChangePage(NamedTuple):
     changes: Sequence[KeyChange]
     through: int
     next_key: bytes = b""
-    orders: Mapping[int, bytes] = MappingProxyType({})
+    orders: Mapping[int, bytes] = frozendict()
     """The encoded order of the writes of each revision in which it differs from that of the keys (`write_order.py`)."""
 
 
