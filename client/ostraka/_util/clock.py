@@ -85,7 +85,7 @@ def next_turn() -> Generator[None]:
 class Interrupt:
     """An `async with` block that can be ended early, without an exception. `interruptible` creates one.
 
-    It does not use `asyncio.timeout`, which before Python 3.11.3 fails in the cleanup code of a cancelled task.
+    Unlike `asyncio.timeout`, it follows an injected clock, and another thread can end it.
     """
 
     def __init__(self, clock: Clock | None, deadline: float) -> None:
@@ -206,7 +206,7 @@ class _ThreadTimer:
                 loop.call_soon_threadsafe(callback)
 
         self._timer = threading.Timer(min(seconds, THREAD_TIMER_S_MAX), expire)
-        threading.Thread(target=thread_signals.blocking(self._timer.run), name="ostraka-timer", daemon=True).start()
+        thread_signals.daemon_thread(self._timer.run, "ostraka-timer").start()
 
     def cancel(self) -> None:
         self._timer.cancel()

@@ -10,7 +10,9 @@ A subprocess inherits the mask of its thread, so the application's own functions
 import _signal  # type: ignore[import-not-found]
 import _thread
 import os
+import threading
 from collections.abc import Callable
+from contextvars import Context
 from typing import Final
 
 # The signals of faults and of profilers concern the thread that causes them, so they are not among these.
@@ -46,6 +48,15 @@ def blocking[**Parameters](function: Callable[Parameters, object]) -> Callable[P
             _blocked.pop(own, None)
 
     return run
+
+
+def daemon_thread(function: Callable[[], object], name: str) -> threading.Thread:
+    """Return a daemon thread that has not been started. Under gevent, it is a greenlet.
+
+    The thread blocks the application's signals. It begins with an empty context, also where threads inherit their
+    creator's, because it outlives the lock's block or the transaction in which it happens to be created.
+    """
+    return threading.Thread(target=blocking(function), name=name, daemon=True, context=Context())
 
 
 def call_unblocked[Result](function: Callable[..., Result], *arguments: object) -> Result:

@@ -460,7 +460,7 @@ def _released_if_stuck(lock: Lock) -> Iterator[None]:
 
     timer = threading.Timer(lock.timeout, release)
     try:
-        threading.Thread(target=thread_signals.blocking(timer.run), name="ostraka-timer", daemon=True).start()
+        thread_signals.daemon_thread(timer.run, "ostraka-timer").start()
         yield
     finally:
         timer.cancel()

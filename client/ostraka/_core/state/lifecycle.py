@@ -11,6 +11,7 @@ Rule 2. Only `stop`, the end of the client or its event loop, or the object's ow
 Rule 3. A fault is logged when it begins, when its kind changes, and when it has ended.
 Rule 4. `stop` sends no request and waits for nothing, so it works during an outage and on any thread.
 Rule 5. The task stays in the process that has started it. `stop` in a forked process does not affect the parent.
+Rule 6. The task is outside the lock's block or the transaction in which the object was created, because it outlives it.
 """
 
 import asyncio
@@ -25,6 +26,7 @@ from ostraka._core.calls.caller import ClusterCaller
 from ostraka._core.calls.failover import LONG_OVERDUE_S
 from ostraka._core.calls.pacing import pacer_for
 from ostraka._core.calls.watching import WatchSource
+from ostraka._core.scopes import callback_context
 from ostraka._protocol.feed.feed import Feed
 from ostraka._util import process
 from ostraka._util.background import Background, ignore_outcome, shielded
@@ -77,9 +79,9 @@ class Watching:
         """Whether the core's event loop has ended although the client was not closed."""
         self.silent_since = -inf
         """The time at which the latest first wait of a cache began that has ended without any response."""
-        self.background = Background()
+        self.background = Background(callback_context)
         """The tasks that send requests. They end when the client is closed."""
-        self.callbacks = Background()
+        self.callbacks = Background(callback_context)
         """The tasks that run the user's functions. Nothing waits for them, because a function may close the client."""
         self.successor: Watching | None = None
         """The object that has replaced this one in a forked process, or while the client visits another cluster."""
@@ -212,7 +214,7 @@ class LifeCycle:
             self._watching.running[self] = None
             self.began_at = self._watching.clock.now()
             self._task = self._watching.background.start(self._run())
-            self._task.add_done_callback(self._on_task_done)
+            self._task.add_done_callback(self._on_task_done, context=self._task.get_context())
 
     async def start(self) -> None:
         """Wait until the object has started or ended. If the first attempt fails, raise its error, and make no other.
