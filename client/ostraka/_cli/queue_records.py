@@ -13,13 +13,18 @@ from typing import IO, Final
 
 from ostraka._cli.fences import Fences
 from ostraka._cli.formats.reader import Record
-from ostraka._protocol.recipe_keys import QUEUES
+from ostraka._protocol.recipe_keys import Family, pattern_of
 from ostraka.errors import PermissionDenied
 lazy from ostraka.aio import Client
 
-_COUNTER: Final = re.compile(QUEUES + rb"[^/]+/counter")
-_JOB: Final = re.compile(QUEUES + rb"[^/]+/(jobs|later|failed)/.*\d", re.DOTALL)
+_COUNTER: Final = pattern_of(Family.JOB_IDS)
+_JOB_OR_CLAIM: Final = pattern_of(Family.READY_JOBS, Family.DELAYED_JOBS, Family.FAILED_JOBS)
 _ID: Final = re.compile(rb"\d{1,19}")
+
+
+def is_job(key: bytes) -> bool:
+    """Return whether a key stores a job, in any state. Unlike a claim, such a key ends with the job's id."""
+    return _JOB_OR_CLAIM.fullmatch(key) is not None and key[-1:].isdigit()
 
 
 class DeferredJobs:
@@ -32,7 +37,7 @@ class DeferredJobs:
     def remove_from(self, records: Iterable[Record]) -> Iterator[Record]:
         """Keep the jobs among these records, and yield the others."""
         for record in records:
-            if _JOB.fullmatch(record.key):
+            if is_job(record.key):
                 marshal.dump(astuple(record), self._file)
                 self._count += 1
             else:
@@ -48,7 +53,7 @@ class DeferredJobs:
 async def merge_queue_record(client: Client, record: Record, fence: Fences) -> bool:
     """Merge a queue's counter or an existing job into the cluster. Return False if the record needs a put instead."""
     is_counter = _COUNTER.fullmatch(record.key) is not None and _ID.fullmatch(record.value) is not None
-    if not is_counter and not _JOB.fullmatch(record.key):
+    if not is_counter and not is_job(record.key):
         return False
 
     try:

@@ -3,13 +3,15 @@
 import asyncio
 import json
 import math
+import re
 from pathlib import Path
 
 import pytest
 
+from ostraka._aio.recipes.backlog import LONG_LINE
 from ostraka._cli.commands.dump import TTL_READS_MAX
 from ostraka._cli.exits import Exit
-from ostraka._protocol.recipe_keys import ROOT, is_holder_key
+from ostraka._protocol.recipe_keys import KINDS, ROOT, Family, is_counter_key, is_holder_key, pattern_of
 from ostraka._util.background import ignore_outcome
 from ostraka.aio import Client
 from tests.cli.in_memory import InMemory, in_memory
@@ -26,7 +28,10 @@ def file(tmp_path: Path) -> Path:
 
 
 async def hold_every_recipe(client: Client) -> list[object]:
-    queue = client.queue(NAME)
+    """Use the recipes so that each writes all its families of keys. Return the objects that must stay alive."""
+    queue = client.queue(NAME, max_deliveries=1)
+    await queue.put("failed")
+    await (await queue.take()).fail("no")
     await queue.put("running", key=NAME)
     await queue.put("ready", key="other/claim")
     await queue.put("delayed", delay=3600)
@@ -36,8 +41,12 @@ async def hold_every_recipe(client: Client) -> list[object]:
         await permit.acquire()
 
     await asyncio.gather(*(client.barrier(NAME, 2).wait() for _ in range(2)))
-    waiting = asyncio.create_task(client.barrier(NAME, 2).wait())
-    ignore_outcome(waiting)  # It fails when the client is closed.
+    waits = [client.barrier(NAME, 2).wait()]
+    for _ in range(LONG_LINE + 2):
+        waits += [client.semaphore(NAME, 1).acquire(), client.rwlock(NAME).write().acquire()]
+    waiting = [asyncio.create_task(wait) for wait in waits]
+    for task in waiting:
+        ignore_outcome(task)  # It fails when the client is closed.
     return [await queue.take(), permits, waiting]
 
 
@@ -45,7 +54,7 @@ async def expiries(client: Client) -> dict[bytes, float | None]:
     return {row.key: await client.ttl(row.key) async for row in client.range()}
 
 
-def test_the_holder_keys_are_exactly_the_keys_that_the_recipes_write_with_a_lease(shell: InMemory) -> None:
+def test_the_table_has_exactly_the_keys_that_the_recipes_write(shell: InMemory) -> None:
     async def written() -> dict[bytes, bool]:
         async with shell.client.watch(prefix=ROOT, only="put") as watch:
             _held = await hold_every_recipe(shell.client)
@@ -53,8 +62,23 @@ def test_the_holder_keys_are_exactly_the_keys_that_the_recipes_write_with_a_leas
 
     has_lease = shell.runner.run(written())
     assert {key: is_holder_key(key) for key in has_lease} == has_lease
-    assert {key.split(b"/")[3] for key in has_lease if has_lease[key]} == {b"jobs", b"line", b"passed"}
     assert not any(is_holder_key(b"copy/" + key) for key in has_lease)
+    assert all(map(pattern_of(*Family).fullmatch, has_lease))
+    for family in Family:
+        kinds = {key.split(b"/")[1] for key in has_lease if pattern_of(family).fullmatch(key)}
+        assert kinds == set(family.kinds), family
+
+
+def test_the_counters_are_those_on_which_stored_entries_depend() -> None:
+    released = re.compile(rb"_recipes/(queue/[^/]+/counter|(semaphore|rwlock|barrier)/[^/]+/tickets)")
+    keys = [
+        b"%b%b/%b/%b%b" % (ROOT, kind, name, family.start, rest)
+        for kind in (*KINDS, b"lock")
+        for name in (b"a", b"\n", b"", b"a/b")
+        for family in Family
+        for rest in (b"", b"\n", b"1")
+    ]
+    assert list(filter(is_counter_key, keys)) == list(filter(released.fullmatch, keys))
 
 
 @pytest.mark.deep
@@ -77,7 +101,7 @@ def test_no_recipe_is_held_after_a_load(capfdbinary: pytest.CaptureFixture[bytes
     file.write_bytes(exported.out)
 
     with in_memory(capfdbinary) as new:
-        assert b"Skipped 5 keys" in new(f"load {file}").err
+        assert b"Skipped %d keys" % sum(left != math.inf for left in before.values()) in new(f"load {file}").err
         assert new.runner.run(expiries(new.client)) == {key: left for key, left in before.items() if left == math.inf}
         new.runner.run(use(new.client))
 

@@ -11,6 +11,7 @@ from ostraka._core.leases.held import HeldLease
 from ostraka._core.leases.lease import RETRY_PAUSE_S
 from ostraka._core.leases.waits import CancellableWaits, limit_of
 from ostraka._protocol.codec import Bytes, Duration, ttl_of
+from ostraka._protocol.recipe_keys import Family
 from ostraka._util.public import public
 from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown, Retryable, WaitCancelled
 from ostraka.txn import Delete, Get, Operation, Put, Range, exists
@@ -245,4 +246,4 @@ class _Arrival(Contention[int]):
             await self._store.txn(then=[Delete(key)])
 
     def _pass_of(self, key: bytes) -> bytes:
-        return self._line.prefix + b"passed/" + key.removeprefix(self._line.contenders)
+        return self._line.prefix + Family.PASSES.start + key.removeprefix(self._line.contenders)

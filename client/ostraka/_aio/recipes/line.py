@@ -17,6 +17,7 @@ from ostraka._core.leases.held import HeldLease
 from ostraka._core.leases.lease import RETRY_PAUSE_S, Leasing, describe
 from ostraka._core.state.base import core_of
 from ostraka._protocol.codec import Bytes, as_bytes, owner_name
+from ostraka._protocol.recipe_keys import Family
 from ostraka._protocol.recipe_names import recipe_prefix
 from ostraka._protocol.values import KeyValue
 from ostraka._util.clock import interruptible
@@ -58,12 +59,12 @@ class Line:
     @property
     def contenders(self) -> bytes:
         """The prefix of the contenders' keys."""
-        return self.prefix + b"line/"
+        return self.prefix + Family.CONTENDERS.start
 
     @property
     def markers(self) -> bytes:
         """The prefix of the keys by which the contenders in a long line find their neighbors (`backlog.py`)."""
-        return self.prefix + b"order/"
+        return self.prefix + Family.MARKERS.start
 
     async def read(self, timeout: float | None = None) -> Collection[KeyValue]:
         """Return the keys and values of all contenders, from one snapshot."""
@@ -161,7 +162,7 @@ class Contention[Won](Acquisition[Won]):
         Returns None if the attempt has failed. Raises LockError if the contenders in the line have other terms.
         """
         line = self._line
-        ticket = Increment(line.prefix + b"tickets")
+        ticket = Increment(line.prefix + Family.TICKETS.start)
         contenders = Range(prefix=self._blockers, limit=self._keys_max, keys_only=True, without_count=True)
         first_contender = Range(prefix=line.contenders, limit=1, without_count=True)
         joining: list[Operation[Any]] = [ticket, Put(held.key, line.terms, lease=held.id), contenders]
