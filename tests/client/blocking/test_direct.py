@@ -137,6 +137,24 @@ def test_lone_calls_need_no_event_loop(client, cluster):
     assert len(cluster.sessions) == 1
 
 
+def test_a_direct_write_carries_the_highest_time_of_the_direct_responses(client, cluster, node):
+    times = iter([7, 3, 9, 9])
+
+    def serve_dated(call):
+        reply = node.serve(call)
+        getattr(reply, reply.WhichOneof("result")).header.time = next(times)
+        return reply
+
+    node.behaviour = serve_dated
+    with loop_blocked():
+        client.get("key")
+        client.get("key")
+        client.put("key", "dated")
+        client.put("key", "dated")
+    node.behaviour = None
+    assert [command.seen_time for command in puts_of(cluster, b"dated")] == [7, 9]
+
+
 def test_transact_retries_after_a_conflict(client):
     client.put("key", "a")
 
