@@ -29,6 +29,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.commands.table import PUT
 from ostraka_server.config import Address, Config, Tls
 from ostraka_server.metrics.registry import Metric, Metrics
+from ostraka_server.node.endpoints import LISTEN_SETTINGS
 from tests.api.http.client import respond
 from tests.rigs.clocks import ManualClock
 
@@ -83,6 +84,17 @@ def test_a_stranger_may_call_only_what_needs_no_credentials(new_guard: Any, mode
 )
 def test_a_known_caller_may_call_everything(new_guard: Any, mode: Any, known: Credentials) -> None:
     assert rejected_rpcs(new_guard(DEFAULT, mode), known) == set()
+
+
+@pytest.mark.parametrize("setting", sorted(set(LISTEN_SETTINGS) - {"listen_channelz"}))
+def test_a_stranger_is_rejected_at_the_only_port_that_other_hosts_can_reach(new_guard: Any, setting: str) -> None:
+    local = Config(cluster="c", node="n1", data_dir=Path("n1"), join=DEFAULT.join, tls=TLS)
+    guard = new_guard(replace(local, **{setting: Address("db1", 2)}))
+    assert get(guard, "/data", "", REMOTE).split()[1] == b"401"
+    assert get(guard, "/data", "", LOCAL).split()[1] == b"200"
+    if setting not in ("listen_replica", "listen_http"):  # These two ports serve no RPCs to clients.
+        assert rejected_rpcs(guard, remote()) == rejected_rpcs(new_guard(DEFAULT), remote())
+        assert not rejected_rpcs(guard, remote(is_local=True))
 
 
 def test_the_error_names_the_remedies(new_guard: Any) -> None:

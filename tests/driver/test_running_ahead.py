@@ -8,10 +8,12 @@ import pytest
 from ostraka_server.driver import driver
 from ostraka_server.driver.driver import LATE_DISK_S, LATE_DISK_S_MAX, SLOW_DISK_S
 from ostraka_server.epochs import recovery_ballot
+from ostraka_server.levels import HIGHEST
 from ostraka_server.paxos import messages as m
 from ostraka_server.recovery.survivor import _inspect_open_replica
 from ostraka_server.shard.snapshots.log_hold import LogHold
 from ostraka_server.values import Entry
+from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.rigs.clocks import turns, virtual_time
 from tests.shard.calls import RecordedCall, bounded_get, put
 from tests.shard.driver_rig import LEADER, DriverRig
@@ -266,6 +268,37 @@ async def test_the_bound_counts_the_undecided_entries_of_all_groups(clock, monke
     assert not rig.group.follows_closely
     await end(rig)
     assert rig.group.follows_closely
+
+
+@virtual_time
+async def test_a_follower_that_fetches_while_its_disk_stalls_keeps_the_bound_and_continues(clock, monkeypatch):
+    monkeypatch.setattr(driver, "LOG_BACKLOG_BYTES_MAX", 1000)
+    payload = EntryPayload(format=HIGHEST, commands=[put(value=bytes(500)).SerializeToString()]).SerializeToString()
+    last_slot = 100
+    rig = await late_follower(clock)
+    sent = rig.transport.sent
+
+    async def lead_for(seconds):
+        """Send heartbeats, and respond to each fetch with one entry. Return the number of fetches."""
+        fetches = 0
+        for nonce in range(round(seconds / 0.02)):
+            await rig.hear(2, m.Heartbeat(LEADER, nonce, last_slot))
+            while sent:
+                _, message = sent.pop()
+                if isinstance(message, m.Fetch):
+                    fetches += 1
+                    entries = (Entry(message.first, LEADER, payload),)
+                    await rig.hear(2, m.Decided(LEADER, message.first, entries, last_slot))
+            await clock.sleep(0.02)
+        return fetches
+
+    assert await lead_for(2.0) < 10
+    assert rig.group.replica.decided_through == 4, "the backlog has room for two of the entries"
+
+    rig.runner.gate.set()
+    await lead_for(1.0)
+    assert rig.group.machine.applied_slot == last_slot
+    await end(rig)
 
 
 @virtual_time

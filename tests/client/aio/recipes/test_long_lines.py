@@ -6,6 +6,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from ostraka._aio.recipes import permit
+from ostraka._aio.recipes.backlog import Backlog
+from ostraka.v1.exchange_pb2 import Command
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
 from tests.rigs.transport.real_node import NodeTransport
@@ -100,6 +102,39 @@ async def test_a_lasting_holder_and_cancelled_waiters_delay_nobody(clock):
             await each.release()
         await check_turns(clock, permits[7:], waits[7:], limit=1)
         assert await permits[6].owned()
+
+
+@pytest.mark.parametrize("moment", ["while it waits", "before its marker"])
+@virtual_time
+async def test_a_waiter_that_loses_its_lease_joins_again_at_the_end_with_few_requests(clock, monkeypatch, moment):
+    async with connected(clock) as (cluster, client):
+        permits = semaphores(client, 12)
+        waits = await lined_up(clock, permits[:10])
+        requests = []
+        cluster.node.gateway.observer.end = lambda call, reply, now: requests.append(call)
+
+        async def evict_the_last_waiter():
+            rows = [row async for row in client.range(prefix=PREFIX + b"line/", sort_by="create")]
+            reply = await cluster.node.call(Command(release={"name": rows[-1].key, "force": True}))
+            assert reply.release.released
+
+        async def mark_after_the_loss(backlog):
+            monkeypatch.setattr(Backlog, "_mark", mark)
+            await evict_the_last_waiter()
+            return await mark(backlog)
+
+        if moment == "before its marker":
+            mark = Backlog._mark
+            monkeypatch.setattr(Backlog, "_mark", mark_after_the_loss)
+        waits += await lined_up(clock, permits[10:11])
+        if moment == "while it waits":
+            await evict_the_last_waiter()
+        await clock.sleep(20)
+        assert len(requests) < 30
+
+        waits += await lined_up(clock, permits[11:])
+        assert await permits[0].contenders() == [*map(str, range(10)), "0", "0"]
+        await check_turns(clock, permits, waits)
 
 
 @virtual_time

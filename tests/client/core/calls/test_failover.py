@@ -8,10 +8,12 @@ import pytest
 from ostraka import errors
 from ostraka.aio import Client
 from ostraka.errors import Status, to_wire
+from ostraka.v1.common_pb2 import NO_LEADER
 from ostraka.v1.exchange_pb2 import Call, Command, Reply
 from tests.client.core.calls.faulty_nodes import Faulty
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
 from tests.rigs.transport.cluster import FakeCluster, client_of
+from tests.rigs.transport.replies import failing
 
 CALLS: dict[str, Callable[[Client], Awaitable[object]]] = {
     "put": lambda client: client.put("k", "v", timeout=600),
@@ -147,6 +149,46 @@ def test_a_slow_leader_gets_each_write_once(is_direct: bool) -> None:
             assert [len(cluster.puts_of(b"k%d" % number)) for number in range(100)] == [1] * 100
 
     check()
+
+
+@pytest.mark.parametrize("fault", ["down", "frozen"])
+@pytest.mark.parametrize("kind", ["get", "count"])
+@virtual_time
+async def test_a_slow_read_is_not_repeated_while_another_node_is_down(
+    clock: VirtualClock, kind: str, fault: str
+) -> None:
+    cluster = Faulty(clock)
+    async with await cluster.client() as client:
+        cluster.hold_calls("n1", "n2")
+        if fault == "down":
+            cluster.named("n3").die()
+        else:
+            cluster.freeze("n3")
+
+        for key in b"k1", b"k2", b"k3":  # The reads begin at different nodes.
+            cluster.queries.clear()
+            before = len(cluster.commands)
+            with pytest.raises(errors.Retryable):
+                await (client.get(key, timeout=20) if kind == "get" else client.count(prefix=key, timeout=20))
+
+            attempts = [each for each in cluster.commands if key in (each.get.key, each.range.key)]
+            assert 1 <= len(attempts) <= 3, "each node may get the read once"
+            assert len(cluster.commands) - before + cluster.queries.total() < 5 * 20, "too many probes"
+
+
+@virtual_time
+async def test_a_read_stays_at_a_silent_node_if_the_others_are_down_or_reject_reads(clock: VirtualClock) -> None:
+    cluster = Faulty(clock)
+    async with await cluster.client() as client:
+        cluster.named("n2").behaviour = failing(Status.UNAVAILABLE, NO_LEADER)
+        cluster.named("n3").die()
+        for _ in range(10):  # The client learns that only n1 serves reads.
+            await client.get("other")
+
+        cluster.freeze("n1")
+        with pytest.raises(errors.Retryable):
+            await client.count(prefix="k", timeout=10)
+        assert sum(command.range.key == b"k" for command in cluster.commands) == 1
 
 
 @virtual_time
