@@ -114,9 +114,11 @@ async def merge_sessions(scatter: Scatter) -> Reply:
 
 def _copy_for_each_shard(scatter: Scatter) -> Iterator[Any]:
     """Yield copies of a listing request, each restricted to the key range of one shard."""
+    request: Any = scatter.call.request
+    request.DiscardUnknownFields()  # A client can choose their size.
     for shard in scatter.shards:
-        part: Any = type(scatter.call.request)()
-        part.CopyFrom(scatter.call.request)
+        part = type(request)()
+        part.CopyFrom(request)
         part.start = shard.start
         part.end = shard.end
         yield part
