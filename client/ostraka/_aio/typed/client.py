@@ -9,7 +9,7 @@ from ostraka._aio.cache.cache import Cache
 from ostraka._aio.queue import Job
 from ostraka._aio.transactions.transaction import Transaction
 from ostraka._aio.typed.cache import TypedCacheView
-from ostraka._aio.typed.codec import Codec, Functions, Unknown
+from ostraka._aio.typed.codec import Codec, Functions, Similar, Unknown
 from ostraka._aio.typed.decoding import Decoder
 from ostraka._aio.typed.options import (
     CacheOptions,
@@ -45,7 +45,13 @@ class TypedFactory:
     # The first overload serves type checkers that do not know TypeForm, which also covers unions and Annotated.
     @overload
     def typed[Value](
-        self, kind: type[Value], *, prefix: Bytes = "", codec: Functions[Value] | None = None, unknown: Unknown = "keep"
+        self,
+        kind: type[Value],
+        *,
+        prefix: Bytes = "",
+        codec: Functions[Value] | None = None,
+        unknown: Unknown = "keep",
+        allow_similar: Similar = False,
     ) -> TypedClient[Value]: ...
 
     @overload
@@ -56,10 +62,17 @@ class TypedFactory:
         prefix: Bytes = "",
         codec: Functions[Value] | None = None,
         unknown: Unknown = "keep",
+        allow_similar: Similar = False,
     ) -> TypedClient[Value]: ...
 
     def typed[Value](
-        self, kind: Any, *, prefix: Bytes = "", codec: Functions[Value] | None = None, unknown: Unknown = "keep"
+        self,
+        kind: Any,
+        *,
+        prefix: Bytes = "",
+        codec: Functions[Value] | None = None,
+        unknown: Unknown = "keep",
+        allow_similar: Similar = False,
     ) -> TypedClient[Value]:
         """Create a view of this client that stores objects of one type as JSON.
 
@@ -70,6 +83,9 @@ class TypedFactory:
                 replace JSON and its validation, so they do not need pydantic.
             unknown: An update, a conditional put, and a transaction's put of what it has read keep the stored JSON
                 members that the type does not declare. With "drop", they remove them, as any other put does.
+            allow_similar: A stored value is invalid if it has an unknown member and lacks a field, and their names
+                differ only by case, separators and at most two edits. List the members that are no misspellings, such
+                as a retired "min_price" beside a new "max_price", or pass True to turn off the check.
 
         Returns:
             The typed client. It shares this client's connections, and does not need to be closed.
@@ -83,7 +99,7 @@ class TypedFactory:
             await users.put("ada", User(name="Ada"), ttl=3600)
             user = await users.get("ada")
         """
-        return TypedClient(self, Schema(Codec(kind, codec, unknown), prefix))
+        return TypedClient(self, Schema(Codec(kind, codec, unknown, allow_similar), prefix))
 
 
 @public("ostraka.aio")
@@ -374,7 +390,7 @@ class TypedClient[Value](BaseTypedClient[Value]):
     ) -> Callable[[Callable[[TypedEvent[Value]], object]], Subscription]:
         """Decorate a function so that it is called in the background with each event of `watch`.
 
-        An exception in the function, such as `InvalidValue`, is logged, and the watch continues.
+        An exception in the function, such as `InvalidValue`, is handled as in `Client.on_change`.
 
         Example:
             @users.on_change(only="put")
@@ -592,9 +608,6 @@ class TypedCache[Value](TypedCacheView[Value]):
     If a new value is invalid, the cache keeps the key's last valid state, logs an error, and lists the key in
     `invalid_keys`. That state is an earlier value, or the key's absence. Reading a key raises `InvalidValue` only if
     the cache knows neither, as in a process that has started after the mistake and has no `fallback_file`.
-
-    A value is also invalid if it has an unknown member and lacks a field, and their names differ only by case,
-    separators and at most two edits. Other unknown members are left to the type.
 
     Example:
         async with client.typed(int, prefix="limits/").cache() as limits:

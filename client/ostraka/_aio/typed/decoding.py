@@ -141,7 +141,7 @@ class Decoder:
 
     def _reader_of(self, entry: KeyValue) -> Callable[[], Any]:
         """Validate an entry, and return a function that gives each reader its value. Raises InvalidValue."""
-        value = self._codec.decode_setting(entry.value, entry.key)
+        value = self._codec.decode(entry.value, entry.key)
         try:
             copier = copier_of(value)
         except Exception:  # The object cannot be copied, and its own methods can raise anything.

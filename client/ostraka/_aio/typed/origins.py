@@ -56,9 +56,11 @@ class Origins:
         former = self._stored.get(key)
         assert not isinstance(former, KeyValue)
         try:
-            return codec.keeper.with_unknown(data, value, former, self._records)
+            data = codec.keeper.with_unknown(data, value, former, self._records)
+            codec.check_readable(data)  # The new value may lack a field that a kept member resembles.
         except ValueError as error:
             raise ValueError(f"the value for key {key!r:.200} cannot be stored as {codec.name}: {error}") from None
+        return data
 
 
 _of_transactions: Final = weakref.WeakKeyDictionary[Any, Origins]()

@@ -9,7 +9,7 @@ from types import EllipsisType, TracebackType
 from typing import Any, Self, TypeForm, Unpack, overload
 
 from ostraka._aio.typed.cache import TypedCacheView
-from ostraka._aio.typed.codec import Codec, Functions, Unknown
+from ostraka._aio.typed.codec import Codec, Functions, Similar, Unknown
 from ostraka._aio.typed.options import (
     CacheOptions,
     CounterOptions,
@@ -47,7 +47,13 @@ class TypedFactory:
     # The first overload serves type checkers that do not know TypeForm, which also covers unions and Annotated.
     @overload
     def typed[Value](
-        self, kind: type[Value], *, prefix: Bytes = "", codec: Functions[Value] | None = None, unknown: Unknown = "keep"
+        self,
+        kind: type[Value],
+        *,
+        prefix: Bytes = "",
+        codec: Functions[Value] | None = None,
+        unknown: Unknown = "keep",
+        allow_similar: Similar = False,
     ) -> TypedClient[Value]: ...
 
     @overload
@@ -58,10 +64,17 @@ class TypedFactory:
         prefix: Bytes = "",
         codec: Functions[Value] | None = None,
         unknown: Unknown = "keep",
+        allow_similar: Similar = False,
     ) -> TypedClient[Value]: ...
 
     def typed[Value](
-        self, kind: Any, *, prefix: Bytes = "", codec: Functions[Value] | None = None, unknown: Unknown = "keep"
+        self,
+        kind: Any,
+        *,
+        prefix: Bytes = "",
+        codec: Functions[Value] | None = None,
+        unknown: Unknown = "keep",
+        allow_similar: Similar = False,
     ) -> TypedClient[Value]:
         """Create a view of this client that stores objects of one type as JSON.
 
@@ -72,6 +85,9 @@ class TypedFactory:
                 replace JSON and its validation, so they do not need pydantic.
             unknown: An update, a conditional put, and a transaction's put of what it has read keep the stored JSON
                 members that the type does not declare. With "drop", they remove them, as any other put does.
+            allow_similar: A stored value is invalid if it has an unknown member and lacks a field, and their names
+                differ only by case, separators and at most two edits. List the members that are no misspellings, such
+                as a retired "min_price" beside a new "max_price", or pass True to turn off the check.
 
         Returns:
             The typed client. It shares this client's connections, and does not need to be closed.
@@ -85,7 +101,7 @@ class TypedFactory:
             users.put("ada", User(name="Ada"), ttl=3600)
             user = users.get("ada")
         """
-        return TypedClient(self, Schema(Codec(kind, codec, unknown), prefix))
+        return TypedClient(self, Schema(Codec(kind, codec, unknown, allow_similar), prefix))
 
 
 @public("ostraka")
@@ -376,7 +392,7 @@ class TypedClient[Value](BaseTypedClient[Value]):
     ) -> Callable[[Callable[[TypedEvent[Value]], object]], Subscription]:
         """Decorate a function so that it is called in the background with each event of `watch`.
 
-        An exception in the function, such as `InvalidValue`, is logged, and the watch continues.
+        An exception in the function, such as `InvalidValue`, is handled as in `Client.on_change`.
 
         Example:
             @users.on_change(only="put")
@@ -595,9 +611,6 @@ class TypedCache[Value](TypedCacheView[Value]):
     If a new value is invalid, the cache keeps the key's last valid state, logs an error, and lists the key in
     `invalid_keys`. That state is an earlier value, or the key's absence. Reading a key raises `InvalidValue` only if
     the cache knows neither, as in a process that has started after the mistake and has no `fallback_file`.
-
-    A value is also invalid if it has an unknown member and lacks a field, and their names differ only by case,
-    separators and at most two edits. Other unknown members are left to the type.
 
     Example:
         with client.typed(int, prefix="limits/").cache() as limits:

@@ -1,5 +1,6 @@
-"""A typed cache rejects misspelled members, and no reader can change its values."""
+"""Typed reads reject misspelled members, and no reader can change the values of a typed cache."""
 
+import inspect
 import json
 from collections import deque
 from dataclasses import dataclass, field
@@ -7,16 +8,28 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
-from typing import NamedTuple, NotRequired
+from typing import Annotated, Any, NamedTuple, NotRequired
 from uuid import UUID
 
 import pytest
-from pydantic import AliasPath, BaseModel, Field, PrivateAttr, RootModel, model_validator
+from pydantic import (
+    AliasPath,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    OnErrorOmit,
+    PrivateAttr,
+    RootModel,
+    WrapValidator,
+    model_validator,
+)
 from typing_extensions import TypedDict
 
 from ostraka import errors
 from ostraka._aio.typed.codec import Codec
 from ostraka._aio.typed.copies import copier_of
+from ostraka._aio.typed.json import codec as json_codec
+from tests.client.both_clients import done, each_client, entered, listed, run_with
 
 
 class Checkout(BaseModel):
@@ -52,7 +65,7 @@ class Dictionary(TypedDict):
 
 
 def decode(kind, content):
-    return Codec(kind, None).decode_setting(json.dumps(content).encode(), b"key")
+    return Codec(kind, None).decode(json.dumps(content).encode(), b"key")
 
 
 @pytest.mark.parametrize("kind", [Checkout, Tolerant, Plain, Dictionary, Checkout | None, RootModel[Checkout]], ids=str)
@@ -91,6 +104,152 @@ def test_the_error_locates_a_misspelling(kind, content, problem):
 )
 def test_any_other_unknown_member_is_valid(kind, content, value):
     assert decode(kind, content) == value
+
+
+class Other(BaseModel):
+    color: str
+
+
+class Initialized(Checkout):
+    def __init__(self, **fields):
+        super().__init__(**fields)
+
+
+class Filtering(Checkout):
+    @model_validator(mode="before")
+    @classmethod
+    def drop_unknown(cls, data):
+        return {name: member for name, member in data.items() if name in cls.model_fields}
+
+
+class Account(BaseModel, extra="allow"):
+    enables: list[Tolerant] = []
+
+
+def or_none(data, validate):
+    try:
+        return validate(data)
+    except ValueError:
+        return None
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        Checkout | Other,
+        Checkout | dict[str, Any],
+        Annotated[Checkout | Other, Field(union_mode="left_to_right")],
+        Annotated[Checkout, WrapValidator(or_none)],
+        Annotated[Checkout, BeforeValidator(lambda data: {"page_size": data["page_size"]})],
+        OnErrorOmit[Checkout],
+        Initialized,
+        Filtering,
+    ],
+    ids=["classes", "class or dict", "left to right", "wrap", "before", "omit", "init", "filter"],
+)
+@pytest.mark.parametrize("member", ["enabeld", "color", "provider"])
+def test_the_shortcut_for_values_without_unknown_members_changes_no_result(kind, member):
+    def outcome(codec):
+        try:
+            return codec.decode(json.dumps([{"page_size": 1, member: "x"}]).encode(), b"key")
+        except errors.InvalidValue as error:
+            return str(error)
+
+    without_shortcut = Codec(list[kind], None)
+    without_shortcut._json._detects_unknown = False
+    assert outcome(Codec(list[kind], None)) == outcome(without_shortcut)
+
+
+@pytest.mark.parametrize(
+    "kind", [Checkout, Plain, Dictionary, Tolerant, Filtering, Checkout | Other, Checkout | None], ids=str
+)
+@pytest.mark.parametrize("content", [{}, {"enabled": False}], ids=str)
+def test_a_value_without_unknown_members_is_parsed_once(kind, content, monkeypatch):
+    monkeypatch.delattr(json_codec, "from_json")
+    assert len(decode(list[kind], [content])) == 1
+
+
+@pytest.mark.parametrize("member", [b'"enables":', b'"enabeld"\n :', rb'"enabl\u0065s":'])
+def test_a_misspelling_is_found_in_any_notation_and_even_if_another_class_declares_that_name(member):
+    with pytest.raises(errors.InvalidValue, match="'enabled' is missing"):
+        Codec(Account, None).decode(b'{"enables": [{%s false}]}' % member, b"key")
+
+
+async def in_a_transaction(client, view, read):
+    async with entered(client.transaction()) as tx:
+        return await done(read(view.within(tx)))
+
+
+async def first_value(items):
+    return (await listed(await done(items) if inspect.iscoroutine(items) else items))[0].value
+
+
+READS = {
+    "get": lambda client, view: view.get("a"),
+    "get_many": lambda client, view: view.get_many(["a"]),
+    "range": lambda client, view: first_value(view.range()),
+    "watch": lambda client, view: first_value(view.watch(after=1, until=2)),
+    "update": lambda client, view: view.update("a", lambda old: old),
+    "if_value": lambda client, view: view.put("a", Checkout(), if_value=Checkout()),
+    "transaction": lambda client, view: in_a_transaction(client, view, lambda tx: tx.get("a")),
+    "range in a transaction": lambda client, view: in_a_transaction(client, view, lambda tx: first_value(tx.range())),
+}
+
+
+@each_client
+@pytest.mark.parametrize("allowed", [["enabeld"], True], ids=str)
+def test_every_read_of_a_key_rejects_a_misspelling_unless_it_is_allowed(kind, allowed):
+    async def scenario(client):
+        view = client.typed(Checkout, allow_similar=["other"])
+        await done(client.put("a", '{"enabeld": false}'))
+        for read in READS.values():
+            with pytest.raises(errors.InvalidValue, match=r"'enabled' is missing: put .*allow_similar=\['enabeld'\]"):
+                await done(read(client, view))
+        assert (await done(client.get("a"))).version == 1
+
+        for read in READS.values():
+            await done(client.put("a", '{"enabeld": false}'))
+            assert await done(read(client, client.typed(Checkout, allow_similar=allowed)))
+
+    run_with(kind, scenario)
+
+
+@each_client
+def test_a_put_repairs_a_misspelling_and_a_job_may_have_one(kind):
+    async def scenario(client):
+        view = client.typed(Checkout)
+        await done(client.put("a", '{"enabeld": false}'))
+        await done(view.put("a", Checkout(enabled=False)))
+        assert await done(view.get("a")) == Checkout(enabled=False)
+
+        await done(client.queue("jobs").put('{"enabeld": false}'))
+        job = await done(view.queue("jobs").take())
+        assert job.value == Checkout()
+        await done(job.ack())
+
+    run_with(kind, scenario)
+
+
+class Open(TypedDict):
+    __pydantic_config__ = {"extra": "allow"}  # noqa: RUF012
+    enabled: NotRequired[bool]
+
+
+@each_client
+def test_no_write_stores_a_value_that_reads_would_reject(kind):
+    async def scenario(client):
+        await done(client.put("a", '{"enabled": true, "enables": 1}'))
+        with pytest.raises(ValueError, match=r"cannot be stored .* 'enables' is unknown"):
+            await done(client.typed(Dictionary).update("a", lambda old: {}))
+        with pytest.raises(ValueError, match=r"cannot be stored .* 'enables' is unknown"):
+            await done(client.typed(Open).put("a", {"enables": 1}))
+
+    run_with(kind, scenario)
+
+
+def test_one_name_is_not_taken_for_a_list_of_letters():
+    with pytest.raises(TypeError, match="a list of names"):
+        Codec(Checkout, None, allow_similar="enabeld")
 
 
 # -- copies

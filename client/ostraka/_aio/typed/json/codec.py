@@ -1,7 +1,9 @@
 """Converts between objects and JSON, and rejects a value that would not be read back as it was."""
 
-from collections.abc import Hashable, Mapping
+import re
+from collections.abc import Hashable, Mapping, Set
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
@@ -11,11 +13,11 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 from ostraka._aio.typed.json import messages, unknown
 from ostraka._aio.typed.json.differences import Difference, Path, differences, is_within
 from ostraka._aio.typed.json.layouts import SEQUENCES, Layouts
-from ostraka._aio.typed.json.misspellings import misspellings
+from ostraka._aio.typed.json.misspellings import can_conceal_members, misspellings, suspect_pattern
 
 # With an older pydantic, every read would fail, and the failure would look like an invalid value.
 _PYDANTIC_VERSION: Final = tuple(map(int, version_short().split(".")))
-if _PYDANTIC_VERSION < (2, 11):
+if _PYDANTIC_VERSION < (2, 14):
     raise ImportError(f"pydantic {version_short()} is too old")
 
 
@@ -48,6 +50,15 @@ class JsonCodec[Value]:
         self._layouts = Layouts(self._adapter.core_schema)
         self.has_classes = self._layouts.has_classes
         """Whether the type contains a class with fields. Other types have no unknown members."""
+        self.has_optional_field = self._layouts.has_optional_field
+        """Whether a valid value may lack a field. Other types have no misspelled members."""
+        self.allows_extra = self._layouts.allows_extra
+        """Whether an object of the type can itself have unknown members, which `encode` then writes."""
+
+        has_members_without_fields = self.allows_extra or self._layouts.has_one_way_field
+        self._detects_unknown = not has_members_without_fields and not can_conceal_members(self._adapter.core_schema)
+        """Whether a validation that forbids unknown members succeeds only without any, and with the usual result."""
+        self._validate = self._adapter.validator.validate_json  # This saves the Python call of the adapter's method.
 
     def encode(self, value: Value) -> bytes:
         """Return a value as JSON that `decode` can read. Raises TypeError or ValueError."""
@@ -60,7 +71,7 @@ class JsonCodec[Value]:
         """Parse and validate JSON. Raises ValueError, whose message omits the data because it may be a secret."""
         data = data.removeprefix(BYTE_ORDER_MARK)
         try:
-            value = self._adapter.validate_json(data, by_alias=True, by_name=True)
+            value: Value = self._validate(data, by_alias=True, by_name=True)
         except ValidationError as error:
             is_json = error.errors()[0]["type"] != "json_invalid"
             hint = "" if is_json else self._spelling_hint(data)
@@ -70,13 +81,28 @@ class JsonCodec[Value]:
             self._layouts.drop_copies(value)
         return value
 
-    def check_spelling(self, data: bytes, value: Value) -> None:
-        """Raise ValueError if the JSON of a decoded value has an unknown member that resembles a missing one."""
-        if not self._layouts.has_optional_field:
-            return
+    def decode_checking_spelling(self, data: bytes, allowed: Set[str]) -> Value:
+        """Like `decode`, but also reject an unknown member that resembles a missing one, unless it is `allowed`."""
+        value: Value
+        if self._detects_unknown:  # Most values have no unknown member, which pydantic proves at no further cost.
+            try:
+                value = self._validate(data, extra="forbid", by_alias=True, by_name=True)
+            except ValidationError:
+                pass
+            else:
+                return value
+
+        value = self.decode(data)
+        if self._suspect.search(data) is None:
+            return value
         for path, member, field in misspellings(self._layouts, value, from_json(data.removeprefix(BYTE_ORDER_MARK))):
-            problem = f"the member {member!r:.100} is unknown, and {field!r} is missing: correct the spelling"
-            raise ValueError(messages.located(path, f"{problem}, or store both"))
+            if member not in allowed:
+                raise ValueError(messages.located(path, messages.of_misspelling(member, field)))
+        return value
+
+    @cached_property
+    def _suspect(self) -> re.Pattern[bytes]:
+        return suspect_pattern(self._layouts)
 
     def record(self, data: bytes, value: Value, records: unknown.Records) -> unknown.Part:
         """Return the record of the unknown members of a value that was just decoded."""
@@ -134,14 +160,23 @@ class JsonCodec[Value]:
     def _round_trip(self, value: Value) -> _RoundTrip:
         """Encode a value and decode it again, with the JSON keys that preserve most of it."""
         needs_renaming = self._layouts.has_one_way_field
-        try:
-            data = self._adapter.dump_json(value, by_alias=not needs_renaming, round_trip=True, warnings="error")
-        except PydanticSerializationError as error:
-            raise TypeError(messages.of_serialization(error)) from None
-
+        data = self._dumped(value, by_alias=not needs_renaming)
         if needs_renaming:
             return self._rename_and_read_back(value, data)
         return self._read_back(value, data)
+
+    def _dumped(self, value: Value, *, by_alias: bool, is_strict: bool = True) -> bytes:
+        """Return pydantic's JSON for a value. Raises TypeError, with `is_strict` also for a part of another type."""
+        try:
+            return self._adapter.dump_json(
+                value, by_alias=by_alias, round_trip=True, warnings="error" if is_strict else "none"
+            )
+        except PydanticSerializationError as error:
+            if not is_strict or not messages.concerns_only_frozendicts(error):
+                raise TypeError(messages.of_serialization(error)) from None
+
+        # Pydantic expects a dict for every mapping, but can write a frozendict. The round trip checks its items.
+        return self._dumped(value, by_alias=by_alias, is_strict=False)
 
     def _rename_and_read_back(self, value: Value, data: bytes) -> _RoundTrip:
         """Replace the names of the fields in `data` with the keys to store, unless the names are read back better.

@@ -86,6 +86,7 @@ class Layouts:
 
     def __init__(self, schema: object) -> None:
         layouts = list(_layouts_in(schema, {}))
+        self.all = layouts
         self._typed_dicts = [layout for layout in layouts if issubclass(layout.kind, dict)]
         self._classes = {origin_of(layout.kind): layout for layout in layouts if layout not in self._typed_dicts}
 
@@ -94,7 +95,8 @@ class Layouts:
         self.has_optional_field = any(layout.optional for layout in layouts)
         self.unpacks_aliases = not any(layout.has_shared_key for layout in layouts)
         """Whether `unpacked` uses the JSON keys, which validators expect. Fields that share one need their names."""
-        self.may_have_copies = self.has_one_way_field and any(layout.extra == "allow" for layout in layouts)
+        self.allows_extra = any(layout.extra == "allow" for layout in layouts)
+        self.may_have_copies = self.has_one_way_field and self.allows_extra
         """Whether a decoded value needs `drop_copies`."""
         self.compares_all_fields = all(map(_compares_all_fields, self._classes))
         """Whether `==` proves that two values have the same fields."""

@@ -63,6 +63,21 @@ def of_serialization(error: PydanticSerializationError) -> str:
     return _listed(problems[:PROBLEMS_SHOWN_MAX], len(problems))
 
 
+def concerns_only_frozendicts(error: PydanticSerializationError) -> bool:
+    """Return whether pydantic has rejected a value only because it has a frozendict in the place of a dict."""
+    mismatches = _MISMATCH.findall(str(error))
+    return bool(mismatches) and all(kind == "frozendict" for _, _, kind in mismatches)
+
+
+def of_misspelling(member: str, field: str) -> str:
+    """Describe an unknown member that resembles a missing field, with the remedies."""
+    return (
+        f"the member {member!r:.100} is unknown, and {field!r:.100} is missing: put the key again with the correct "
+        f"spelling. If the member is unrelated, pass allow_similar=[{member!r:.100}] to typed(), or allow_similar=True "
+        "to turn off this check"
+    )
+
+
 def of_loss(difference: Difference) -> str | None:
     """Describe the difference between a part and its decoded copy, unless a validator may have caused it."""
     _, value, copy = difference

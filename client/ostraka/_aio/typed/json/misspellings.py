@@ -3,6 +3,9 @@
 An unknown member alone is no mistake, because a later release may have added it, or this one may have retired it.
 It is a *misspelling* if its object also lacks an optional field whose key differs from it only by case, separators and
 at most `EDITS_MAX` edits.
+
+That search takes several times as long as decoding, so a value without unknown members avoids it. For most types, the
+validation itself proves that there are none (`can_conceal_members`). For the others, `suspect_pattern` does.
 """
 
 import re
@@ -10,6 +13,7 @@ from collections.abc import Iterator, Mapping, Set
 from typing import Any, Final, NamedTuple
 
 from pydantic import BaseModel, RootModel
+from pydantic_core import to_json
 
 from ostraka._aio.typed.json.differences import Path
 from ostraka._aio.typed.json.layouts import SEQUENCES, Layout, Layouts
@@ -18,6 +22,12 @@ EDITS_MAX: Final = 2
 """An edit inserts, deletes or replaces a character, or swaps two adjacent ones."""
 
 _SEPARATORS: Final = re.compile(r"[\W_]")
+_CLASSES: Final = frozenset({"model-fields", "dataclass-args", "typed-dict", "definition-ref"})
+"""The kinds of pydantic schemas that have fields, or may refer to one that has."""
+_INTERCEPTING: Final = frozenset({"function-before", "function-wrap", "chain"})
+"""The kinds of schemas whose function can remove a member before the validation, or catch the validation's error."""
+_FREE_FORM: Final = frozenset({"any", "dict", "frozendict", "function-plain", *_INTERCEPTING})
+"""The kinds of schemas that can accept a JSON object whatever its members are."""
 
 
 class Misspelling(NamedTuple):
@@ -26,6 +36,53 @@ class Misspelling(NamedTuple):
     path: Path
     member: str
     key: str
+
+
+def can_conceal_members(schema: Any) -> bool:
+    """Return whether a validation with `extra="forbid"` could succeed although the value has an unknown member.
+
+    That takes a part around a class that changes its input, or that has an alternative to its error.
+    """
+    parts = list(_schemas_in(schema))
+    has_free_form = any(part["type"] in _FREE_FORM for part in parts)
+
+    def conceals(part: dict[str, Any]) -> bool:
+        if part["type"] == "union":  # Among classes, a smart union always prefers one that declares all members.
+            return has_free_form or part.get("mode", "smart") != "smart"
+        return (
+            part["type"] in _INTERCEPTING or bool(part.get("custom_init")) or part.get("on_error", "raise") != "raise"
+        )
+
+    return any(conceals(part) and any(inner["type"] in _CLASSES for inner in _schemas_in(part)) for part in parts)
+
+
+def suspect_pattern(layouts: Layouts) -> re.Pattern[bytes]:
+    """Return a pattern that occurs in every JSON text with a misspelling, and is much faster than `misspellings`.
+
+    It matches the end of each member's name, except for the declared names that are no misspelling in any class.
+    """
+
+    def is_harmless(name: str) -> bool:
+        others = (layout for layout in layouts.all if name not in _known_keys(layout))
+        missing = (path[0] for layout in others for field in layout.optional for path in layout.read_paths[field])
+        return not any(_resembles(name, key) for key in missing)
+
+    declared = {name for layout in layouts.all for name in _known_keys(layout)}
+    exceptions = (b"(?<!%s)" % re.escape(to_json(name)) for name in sorted(declared) if is_harmless(name))
+    return re.compile(rb'"(?=\s*:)' + b"".join(exceptions))
+
+
+def _known_keys(layout: Layout) -> set[str]:
+    return {read_path[0] for paths in layout.read_paths.values() for read_path in paths}
+
+
+def _schemas_in(schema: Any) -> Iterator[dict[str, Any]]:
+    """Yield a pydantic schema and all schemas in it."""
+    if isinstance(schema, dict) and isinstance(schema.get("type"), str):
+        yield schema
+    if isinstance(schema, dict | list | tuple):
+        for part in schema.values() if isinstance(schema, dict) else schema:
+            yield from _schemas_in(part)
 
 
 def misspellings(layouts: Layouts, value: Any, tree: Any, path: Path = ()) -> Iterator[Misspelling]:
@@ -56,7 +113,7 @@ def misspellings(layouts: Layouts, value: Any, tree: Any, path: Path = ()) -> It
 
 
 def _in_object(layout: Layout, value: Any, members: dict[str, Any], path: Path) -> Iterator[Misspelling]:
-    known = {read_path[0] for paths in layout.read_paths.values() for read_path in paths}
+    known = _known_keys(layout)
     unknown = [member for member in members if member not in known]
     if not unknown:
         return
