@@ -7,9 +7,15 @@ import pytest
 from ostraka import Job, TypedJob
 from ostraka._cli.work.handlers import Typed, Untyped, annotated_type
 
-HEADERS = {"strings": "from __future__ import annotations"}
+HEADERS = {"strings": "from __future__ import annotations", "deferred": ""}
 """The ways in which a module can postpone the evaluation of its annotations."""
-HEADERS["lazy"] = ""
+ALIASES = """
+import xml
+type Plain = Job
+type Numbers = TypedJob[int]
+type Jobs[Unused, Value] = TypedJob[list[Value]]
+type Undefined = TypedJob[Missing]
+"""
 
 
 @pytest.mark.parametrize("header", HEADERS.values(), ids=HEADERS)
@@ -22,11 +28,17 @@ HEADERS["lazy"] = ""
         ("(tx: Missing, job: TypedJob[int])", Typed(int)),
         ("(job: Job) -> Missing", Untyped.PLAIN),
         ("(job: Missing)", Untyped.ABSENT),
+        ("(job: TypedJob[int], extra: int[str] = 0)", Typed(int)),
+        ("(job: Job, extra: xml.missing.Document = 0)", Untyped.PLAIN),
+        ("(job: Plain)", Untyped.PLAIN),
+        ("(job: Numbers)", Typed(int)),
+        ("(job: Jobs[str, int])", Typed(list[int])),
+        ("(job: Undefined)", Untyped.UNKNOWN),
     ],
 )
-def test_an_undefined_name_does_not_hide_the_annotation_of_the_job(header, signature, expected):
+def test_an_undefined_name_or_an_alias_does_not_hide_the_annotation_of_the_job(header, signature, expected):
     module = {"Job": Job, "TypedJob": TypedJob}
-    exec(f"{header}\ndef handle{signature}: ...", module)  # noqa: S102
+    exec(f"{header}{ALIASES}def handle{signature}: ...", module)  # noqa: S102
     handle = module["handle"]
 
     assert annotated_type(handle) == expected

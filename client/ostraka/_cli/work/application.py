@@ -8,10 +8,13 @@ import gc
 import importlib
 import os
 import sys
+import sysconfig
 import traceback
+from collections.abc import Callable
 from dataclasses import dataclass
-from functools import reduce
-from types import ModuleType
+from functools import partial, reduce
+from pathlib import Path
+from types import LazyImportType, ModuleType
 from typing import Any
 
 import click
@@ -45,8 +48,10 @@ class Application:
         handler = _imported(function)
         value_class = None if value_type is None else _imported(value_type)
 
-        # The dictionaries are copied, because a thread of the application may change them meanwhile.
         handler_module, _, _ = function.partition(":")
+        _complete_lazy_imports(handler_module, earlier_modules)
+
+        # The dictionaries are copied, because a thread of the application may change them meanwhile.
         new_modules = [name for name in sys.modules.copy() if name not in earlier_modules]
         names = [handler_module, *new_modules]
         modules = [module for module in map(sys.modules.get, names) if type(module) is ModuleType]
@@ -57,6 +62,48 @@ class Application:
     def instances(self, *classes: type) -> list[Any]:
         """Return the global variables of these classes. `isinstance` would evaluate lazy objects, such as Django's."""
         return [value for value in self.variables if issubclass(type(value), classes)]
+
+
+def _complete_lazy_imports(handler_module: str, earlier_modules: set[str]) -> None:
+    """Run the lazy imports of the application's own modules, which may declare its queues. Libraries keep theirs."""
+    package, _, _ = handler_module.partition(".")
+
+    def is_own(name: str) -> bool:
+        root, _, _ = name.partition(".")
+        return root == package or (root not in earlier_modules and _is_outside_libraries(sys.modules.get(root)))
+
+    visited = set[str]()
+    # `lazy import shop.queues` binds only `shop`, so the variables do not reveal the submodule. `lazy_modules` does.
+    while pending := sorted(filter(is_own, {*sys.modules.copy(), *sys.lazy_modules} - visited)):
+        visited.update(pending)
+        for name in pending:
+            _run_lazy_import(name, partial(importlib.import_module, name))
+            for variable, value in dict(getattr(sys.modules.get(name), "__dict__", {})).items():
+                if type(value) is LazyImportType:
+                    _run_lazy_import(f"{name}.{variable}", partial(getattr, sys.modules[name], variable))
+
+
+def _is_outside_libraries(module: object) -> bool:
+    """Return whether a module was imported from a file or folder that belongs neither to Python nor to a library."""
+    if type(module) is not ModuleType:
+        return False
+    location = vars(module).get("__file__") or next(iter(vars(module).get("__path__", ())), None)
+    if location is None:
+        return False
+    path = Path(location)
+    return not path.is_relative_to(sysconfig.get_path("stdlib")) and {"site-packages", "dist-packages"}.isdisjoint(
+        path.parts
+    )
+
+
+def _run_lazy_import(name: str, run: Callable[[], object]) -> None:
+    try:
+        run()
+    except ImportError:
+        pass  # It is optional, or is meant only for type checkers.
+    except Exception, SystemExit:
+        traceback.print_exc()
+        raise Failure(f"importing {name} raised the exception above", Exit.USAGE) from None
 
 
 def _imported(path: str) -> Any:
