@@ -1,5 +1,6 @@
 """The beat scheduler against the real state machine, with a manual calendar. test_celery_processes.py runs Celery."""
 
+import os
 import signal
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -254,6 +255,7 @@ def test_each_run_goes_through_apply_entry(site, monkeypatch):
     [
         ({"report": 60}, {}, []),
         ({"report": 60, "reindex": 60}, {}, ["does not schedule reindex"]),
+        ({"renamed": 60}, {}, ["does not schedule renamed"]),
     ],
 )
 def test_a_standby_with_further_tasks_warns_once(site, caplog, schedule, settings, warnings):
@@ -263,11 +265,28 @@ def test_a_standby_with_further_tasks_warns_once(site, caplog, schedule, setting
     assert len(logged) == len(warnings) and all(map(str.__contains__, logged, warnings, strict=True))
 
 
-@pytest.mark.parametrize(("task", "settings"), [("reindex", {}), ("report", {"broker_url": "memory:///staging"})])
-def test_a_standby_of_another_application_exits(site, task, settings):
-    site.started(result_expires=60)  # Both schedules include Celery's own cleanup.
+def test_a_standby_whose_only_task_was_renamed_takes_over(site):
+    old, new = site.started(), site.started({"renamed": 60})
+    expire(old)
+    assert site.tick(new) + site.tick(new, minutes=2) == ["renamed"]
+
+
+@pytest.mark.parametrize("is_embedded", [False, True])
+def test_a_standby_with_another_broker_exits_with_its_worker_and_never_waits_for_the_lock(
+    site, monkeypatch, is_embedded
+):
+    site.started()
+    standby, signalled = site.beat(broker_url="memory:///staging"), []
+    monkeypatch.setattr(type(standby._lock), "acquire", None)
+    monkeypatch.setattr(os, "kill", lambda *arguments: signalled.append(arguments))
+    if is_embedded:
+        monkeypatch.setattr(integration, "current_process", lambda: embedded)
+        embedded = beat.EmbeddedService(standby.app)
+        embedded._parent_pid = os.getppid()
+
     with pytest.raises(ImproperlyConfigured, match="its own ostraka_beat_prefix"):
-        site.started({task: 60}, result_expires=60, **settings)
+        standby.tick()
+    assert signalled == [(os.getppid(), signal.SIGTERM)] * is_embedded
 
 
 @pytest.mark.deep

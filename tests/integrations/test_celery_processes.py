@@ -1,5 +1,6 @@
 """Real beat processes and a real worker, while the beat processes and the nodes are frozen and killed."""
 
+import json
 import os
 import signal
 import subprocess
@@ -62,3 +63,33 @@ def test_no_run_is_sent_twice_while_processes_and_nodes_fail(tmp_path):
     numbers = [number for _, number in runs()]
     assert len(numbers) == len(set(numbers))
     assert max(numbers) - len(numbers) <= 2, "only SIGKILL, or SIGTERM after a lost response, can lose a run"
+
+
+def test_a_worker_exits_if_its_embedded_beat_finds_another_broker(tmp_path):
+    (tmp_path / "queue").mkdir()
+    with (
+        Cluster(nodes=1, timeout=HANG_S) as cluster,
+        (client := cluster.client()).lock("celery-beat/shop/lock") as lock,
+    ):
+        active = {"broker": "production", "tasks": ["note"], "token": lock.fence[1]}
+        client.put("celery-beat/shop/active", json.dumps(active))
+        worker = subprocess.run(
+            [
+                *KILL_WITH_PARENT,
+                sys.executable,
+                "-m",
+                "celery",
+                "-A",
+                "tests.integrations.beat_app",
+                "worker",
+                "--beat",
+                "-c1",
+            ],
+            cwd=tmp_path,
+            env=environment() | {"PYTHONPATH": str(ROOT), "OSTRAKA_ENDPOINTS": cluster.endpoints},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=HANG_S,
+        )
+    assert "The worker is stopped" in worker.stdout and "another broker URL" in worker.stdout

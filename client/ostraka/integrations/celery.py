@@ -19,6 +19,7 @@ That process is *active*, and the others are *standbys*. They share these names 
 import hashlib
 import json
 import logging
+import os
 import re
 import signal
 import threading
@@ -29,6 +30,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from billiard.process import current_process  # type: ignore[import-untyped]
 from celery import Celery, beat, schedules
 from celery.exceptions import ImproperlyConfigured
 from celery.utils.time import maybe_make_aware
@@ -141,6 +143,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             if isinstance(error, Permanent | _BrokerUnavailable):  # Another process may not have this problem.
                 self._resign()
             return _RETRY_S
+        except Exception as error:
+            _stop_embedding_worker(error)
+            raise
         finally:
             self._disconnect()
 
@@ -172,11 +177,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             return True
 
         self._resign()  # The lock object may still have the state of an acquisition that was lost.
+        self._compare_with_active()  # This precedes the wait, during which the active process may stop.
         if self._lock.acquire(blocking_timeout=min(self.max_interval, _WAIT_S_MAX)):
             self._report("role", "active", f"This process now sends the tasks of {self._prefix}", logging.INFO)
             return True
         self._report("role", "standby", f"Standing by, because another process holds {self._lock.name}", logging.INFO)
-        self._compare_with_active()
         return False
 
     def _application(self) -> dict[str, Any]:
@@ -194,13 +199,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._announced = fence
 
     def _compare_with_active(self) -> None:
-        """Raise ImproperlyConfigured if the active process belongs to another application. Warn if it lacks tasks."""
+        """Raise ImproperlyConfigured if the active process has another broker. Warn if it lacks some of these tasks."""
         stored = self._client.get(self._prefix + "active")
         own = self._application()
         try:
             active = stored.json() if stored else {}
             is_current = active["token"] == self._lock.info().holder.token
-            active_tasks = {*active["tasks"]} - {_CLEANUP}
+            active_tasks = {*active["tasks"]}
             broker = active["broker"]
         except ValueError, TypeError, KeyError:  # The record is missing or invalid.
             return
@@ -208,16 +213,14 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         if not is_current:
             return
 
-        own_tasks = {*own["tasks"]} - {_CLEANUP}
-        has_other_broker = broker != own["broker"]
-        if has_other_broker or (own_tasks != active_tasks and own_tasks.isdisjoint(active_tasks)):
-            difference = "has another broker URL" if has_other_broker else "schedules none of this application's tasks"
+        if broker != own["broker"]:
             raise ImproperlyConfigured(
-                f"the beat process that holds {self._lock.name} {difference}, so only one of the two would send its "
-                "tasks: give each application its own ostraka_beat_prefix, or stop that process if this one replaces it"
+                f"the beat process that holds {self._lock.name} has another broker URL, so only one of the two would "
+                "send its tasks: give each application its own ostraka_beat_prefix, or stop that process if this one "
+                "replaces it"
             )
 
-        unsent = ", ".join(sorted(own_tasks - active_tasks))
+        unsent = ", ".join(sorted({*own["tasks"]} - active_tasks - {_CLEANUP}))
         if unsent:
             self._report(
                 "application",
@@ -421,6 +424,15 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         if self._reported.get(subject) != state:
             self._reported[subject] = state
             _logger.log(level, "beat: %s", message)
+
+
+def _stop_embedding_worker(error: Exception) -> None:
+    """Ask the worker for a warm shutdown if this process is its embedded beat, which Celery would never restart."""
+    current = current_process()
+    is_embedded = isinstance(getattr(current, "service", None), beat.Service)
+    if is_embedded and os.getppid() == current._parent_pid:  # Otherwise the worker has already exited.
+        _logger.critical("beat: The worker is stopped, because its embedded beat cannot continue: %s", error)
+        os.kill(os.getppid(), signal.SIGTERM)
 
 
 def _described(schedule: Any) -> str:
