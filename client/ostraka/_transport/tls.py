@@ -150,6 +150,7 @@ def trust(context: ssl.SSLContext, ca: Path) -> None:
     try:
         context.load_verify_locations(ca)
     except ssl.SSLError as error:
+        _check_layout(ca)
         raise CertificateError(f"{ca} contains no PEM certificate, or a truncated one; {_ENCODING_REMEDY}") from error
     except OSError as error:
         raise CertificateError(f"cannot read {ca}: {error.strerror}") from error
@@ -177,9 +178,19 @@ def show(context: ssl.SSLContext, cert: Path, key: Path) -> None:
             ) from error
         if error.reason == "EE_KEY_TOO_SMALL":
             raise CertificateError(f"the RSA key in {key} is too short; use at least 2048 bits") from error
-        raise CertificateError(
-            f"{cert} and {key} are not a valid certificate and private key: {error.reason}"
-        ) from error
+        _check_layout(cert)
+        _check_layout(key)
+        why = error.reason or "one of the files is truncated or damaged"
+        raise CertificateError(f"{cert} and {key} are not a valid certificate and private key: {why}") from error
+
+
+def _check_layout(file: Path) -> None:
+    """Raise CertificateError if a file that OpenSSL has rejected still has the layout of a YAML or JSON string."""
+    pem = read_pem(file)
+    if re.search(rb"(?m)^[ \t]+-----(BEGIN|END) ", pem):
+        raise CertificateError(f"{file} is indented, which PEM does not allow; remove the spaces before each line")
+    if re.search(rb"-----BEGIN [^\r\n]*-----END ", pem):
+        raise CertificateError(f"{file} has lost its line breaks; put each BEGIN and END marker on a line of its own")
 
 
 def flaw_of(cert: Path, key: Path) -> str | None:

@@ -148,7 +148,8 @@ def reason(error: ssl.SSLError) -> str:
     """Explain for the log why a TLS handshake with a peer failed."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the peer's certificate was rejected: {error.verify_message}"
-    return _REASONS.get(error.reason, str(error.reason).lower().replace("_", " "))
+    name = getattr(error, "reason", None)  # OpenSSL has no name for some errors.
+    return str(error) if name is None else _REASONS.get(name, name.lower().replace("_", " "))
 
 
 _REASONS: Final = {

@@ -2,6 +2,7 @@
 
 import logging
 import ssl
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -37,6 +38,23 @@ def test_an_unusable_file_is_named_in_the_error(certs: Path) -> None:
         client_contexts(Tls(cert=certs / "n1.key", key=certs / "n1.crt"))
     with pytest.raises(ValueError, match="cert and key must be used together"):
         Tls(cert=certs / "n1.crt")
+
+
+@pytest.mark.parametrize("name", ["ca.crt", "n1.crt", "n1.key"])
+@pytest.mark.parametrize(
+    ("damage", "cause"),
+    [
+        (lambda pem: textwrap.indent(pem, "    "), "is indented"),
+        (lambda pem: pem.replace("\n", "\n  "), "is indented"),
+        (lambda pem: pem.replace("\n", r"\n"), "has lost its line breaks"),
+        (lambda pem: pem[:100], ".*truncated"),
+    ],
+    ids=["indented", "indented after the first line", "escaped", "truncated"],
+)
+def test_the_error_for_a_badly_copied_file_gives_the_cause(certs: Path, name: str, damage, cause: str) -> None:
+    (certs / name).write_text(damage((certs / name).read_text()))
+    with pytest.raises(CertificateError, match=f"{name} {cause}"):
+        client_contexts(Tls(certs / "ca.crt", certs / "n1.crt", certs / "n1.key"))
 
 
 def test_changed_files_are_reloaded_once_they_match(certs: Path, caplog: pytest.LogCaptureFixture) -> None:
