@@ -1,5 +1,8 @@
 """A client that an application has created at import uses the test cluster, and leaves the real cluster alone."""
 
+import select
+import socket
+
 import pytest
 
 from ostraka.testing import Cluster
@@ -182,3 +185,54 @@ def test_a_redirected_client_ignores_the_fallback_file(run):
         conftest = f"import os\ndel os.environ['OSTRAKA_CA']\nos.environ['OSTRAKA_ENDPOINTS'] = {real.endpoints!r}"
         output = run(conftest=conftest, settings=SETTINGS, test_settings=TESTS_OF_SETTINGS)
         assert "\n4 passed in" in output, output
+
+
+BILLING = """
+import os
+from ostraka import Client
+
+client = Client(os.environ["REAL"], timeout=60)
+
+def bill(order):
+    client.put(order, os.environ["OSTRAKA_ENDPOINTS"])
+"""
+
+POOL_TESTS = """
+import multiprocessing, pytest, billing
+from concurrent.futures import ProcessPoolExecutor
+
+def bill_in_a_pool(method, order, is_nested):
+    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context(method)) as pool:
+        work = (bill_in_a_pool, "spawn", order, False) if is_nested else (billing.bill, order)
+        pool.submit(*work).result()
+
+@pytest.mark.parametrize(
+    ("ostraka_options", "method", "is_nested"),
+    [
+        ({"nodes": 1}, "spawn", False),
+        ({"nodes": 1}, "forkserver", True),
+        ({"nodes": 1, "zones": 1}, "forkserver", False),  # The fork server has the first cluster in its environment.
+    ],
+)
+def test_workers_follow(ostraka_cluster, ostraka_client, method, is_nested):
+    bill_in_a_pool(method, "order", is_nested)
+    assert ostraka_client.get("order").text == ostraka_cluster.endpoints
+"""
+
+ONE_NODE = """
+import os, pytest
+os.environ["REAL"] = {real!r}
+
+@pytest.fixture(scope="session")
+def ostraka_session_options():
+    return {{"nodes": 1}}
+"""
+
+
+@pytest.mark.ci
+def test_the_workers_of_a_process_pool_are_redirected_although_they_import_the_application_again(run):
+    with socket.create_server(("127.0.0.1", 0)) as real:
+        conftest = ONE_NODE.format(real=f"127.0.0.1:{real.getsockname()[1]}")
+        output = run(conftest=conftest, billing=BILLING, test_pools=POOL_TESTS)
+        assert "3 passed" in output, output
+        assert select.select([real], [], [], 0)[0] == []

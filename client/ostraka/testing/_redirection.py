@@ -8,13 +8,17 @@ Redirections nest, and each restores the previous core when it ends:
 2. The redirection for one test sets that core aside, and gives the client a new one. A session core stays in place only
    if a fixture has used it and it points at the test's cluster, because it may hold a lock or wait for a job.
 3. If the application closes a client that has a session core, `Reopen` gives the client another one.
+
+A forked process inherits the redirections. A worker that `multiprocessing` starts in another way receives the innermost
+one together with its target.
 """
 
+import multiprocessing
 import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Final
+from typing import Any, Final
 
 from ostraka import aio
 from ostraka._blocking import loop_thread
@@ -26,8 +30,10 @@ from ostraka._core.state.core import Core
 from ostraka._core.state.visits import visiting
 from ostraka._protocol.tokens import Secret
 from ostraka._transport.credentials import TokenSource, token_source
+from ostraka._util import process
 
 _CREDENTIALS: Final = ("OSTRAKA_CA", "OSTRAKA_CERT", "OSTRAKA_KEY", "OSTRAKA_TOKEN", "OSTRAKA_TOKEN_FILE")
+_VARIABLES: Final = ("OSTRAKA_ENDPOINTS", *_CREDENTIALS)
 
 
 type Reopen = Callable[[], None]
@@ -70,6 +76,7 @@ def redirected(
     """
     with ExitStack() as undo:
         _redirect_environment(endpoints, undo)
+        _worker_settings().setdefault("ostraka_redirection", _InWorkers())
         clients = _RedirectedClients(endpoints, exempt, undo, for_session=for_session)
 
         # This block ends before `undo` begins, so that it gets no new client while the others are restored.
@@ -153,9 +160,39 @@ class _RedirectedClients:
             _session_cores.add(core_of(client))
 
 
+class _InWorkers:
+    """A setting that `multiprocessing` pickles when it starts a worker. Unpickling it redirects that worker.
+
+    The environment could not carry the redirection, because a fork server keeps the one with which it has started.
+    """
+
+    def __reduce__(self) -> tuple[Callable[..., _InWorkers], tuple[Any, ...]]:
+        innermost = next((block for block in reversed(_blocks) if isinstance(block, _RedirectedClients)), None)
+        if innermost is None:
+            return _InWorkers, ()
+        variables = {name: os.environ.get(name) for name in _VARIABLES}
+        return _redirect_worker, (innermost._endpoints, innermost._exempt(), variables)
+
+
+def _worker_settings() -> dict[str, object]:
+    """Return the settings that each new `multiprocessing.Process` copies. A worker unpickles them before its target."""
+    settings: dict[str, object] = vars(multiprocessing.current_process())["_config"]
+    return settings
+
+
+def _redirect_worker(endpoints: list[str], exempt: set[str], variables: dict[str, str | None]) -> _InWorkers:
+    """Redirect this process for the rest of its life, and return the setting for its own workers."""
+    redirection = redirected(endpoints, (), lambda: exempt)
+    redirection.__enter__()
+    process.leaker()(redirection)  # Freeing it at exit would let a later finalizer write to the real cluster.
+    for name, text in variables.items():
+        _set_variable(name, text)
+    return _InWorkers()
+
+
 def _redirect_environment(endpoints: list[str], undo: ExitStack) -> None:
     """Set OSTRAKA_ENDPOINTS, and remove the credentials of the real cluster, until `undo` is closed."""
-    for name in ("OSTRAKA_ENDPOINTS", *_CREDENTIALS):
+    for name in _VARIABLES:
         previous = os.environ.pop(name, None)
         undo.callback(_set_variable, name, previous)
     os.environ["OSTRAKA_ENDPOINTS"] = ",".join(endpoints)
