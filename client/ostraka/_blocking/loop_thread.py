@@ -51,7 +51,7 @@ from ostraka._core.leases.validity import RENEW_AFTER_SHARE
 from ostraka._core.state.base import BaseClient
 from ostraka._util import process, uwsgi_master
 from ostraka._util.clock import BootClock, BootClockLoop, time_limit
-from ostraka.errors import ClientClosed, OutcomeUnknown
+from ostraka.errors import ClientClosed, OstrakaError, OutcomeUnknown
 
 THREAD_NAME: Final = "ostraka-client"
 STANDBY_THREAD_NAME: Final = "ostraka-standby"
@@ -664,6 +664,7 @@ _leak: Callable[[object], object] = process.retain
 def _register(link: _LoopLink, name: str) -> _LoopRegistration:
     """Register a synchronous client with the background event loop thread that all clients share."""
     global _exiting_thread, _has_threads
+    _ExitHandler.install()
     while True:
         name = name if _has_threads else _EXIT_LOOP_NAME
         thread = _shared.get(name)
@@ -675,11 +676,9 @@ def _register(link: _LoopLink, name: str) -> _LoopRegistration:
 
         try:
             thread.start()
-        except RuntimeError:
-            if not _is_in_exit_handler():
-                raise
+        except PythonFinalizationError:  # The SDK was imported too late for its exit handler to run.
             _exiting_thread = thread_id()
-            _has_threads = False  # Python 3.12 starts no thread in an exit handler.
+            _has_threads = False
             thread.discard()
             continue
 
@@ -689,12 +688,6 @@ def _register(link: _LoopLink, name: str) -> _LoopRegistration:
         if not thread.is_retired:
             return registration
         thread.leave_soon(registration)
-
-
-def _is_in_exit_handler() -> bool:
-    """Return whether the caller is an exit handler. The main thread runs those, and already counts as ended."""
-    main_thread = threading.main_thread()
-    return threading.current_thread() is main_thread and not main_thread.is_alive()
 
 
 def _main_loop_here() -> LoopThread | None:
@@ -728,19 +721,43 @@ def _close_all() -> None:
             registration.link.close_at_exit()
 
 
-class _AfterExitHandlers:
+def _silence_daemon_threads() -> None:
+    """Print no traceback for the threads that are still running at exit, whose calls fail when the clients close."""
+    running = threading.enumerate()
+    report = threading.excepthook
+
+    def report_others(arguments: threading.ExceptHookArgs) -> None:
+        if arguments.thread not in running or not issubclass(arguments.exc_type, OstrakaError):
+            report(arguments)
+
+    threading.excepthook = report_others
+
+
+class _ExitHandler:
     """An exit handler that closes the clients, and does so again when Python frees it after the last exit handler."""
 
+    _is_installed = False
+
+    @classmethod
+    def install(cls) -> None:
+        """Register the handler, unless this process has it. `multiprocessing` removes it from each forked worker."""
+        if not cls._is_installed:
+            cls._is_installed = True
+            atexit.register(cls())
+
     def __call__(self) -> None:
+        _silence_daemon_threads()
         _close_all()
 
     def __del__(self) -> None:
         global _has_threads, _leak
-        if is_exiting():  # Otherwise `multiprocessing` has cleared the exit handlers in a new process.
-            _close_all()
-            _has_threads = False
-            if _links:
-                _leak = process.leaker()  # A finalizer could no longer import what this needs.
+        if not is_exiting():
+            type(self)._is_installed = False
+            return
+        _close_all()
+        _has_threads = False
+        if _links:
+            _leak = process.leaker()  # A finalizer could no longer import what this needs.
 
 
 class _SharedState:
@@ -775,4 +792,4 @@ _shared_state: Final = _SharedState()
 process.restart_after_fork(_shared_state)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_shared_state.before_fork, after_in_parent=_shared_state.after_fork_in_parent)
-atexit.register(_AfterExitHandlers())
+_ExitHandler.install()
