@@ -336,8 +336,11 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
     ) -> Callable[[Callable[[Event], object]], Subscription]:
         """Decorate a function so that it is called in the background with each event of a watch.
 
-        The calls are made one at a time and in order. An exception in the function is logged, and the watch continues.
-        The other arguments and the exceptions are those of `watch`.
+        The calls are made one at a time and in order. The other arguments and the exceptions are those of `watch`.
+
+        An exception in the function is logged. Without `initial=True`, a subscription that has `on_error`, `after` or a
+        caller in `Subscription.wait` then holds its position, repeats the call with backoff, and ends with the
+        exception after 30 seconds. Any other subscription continues with the next event.
 
         A denial, a compaction or a new cluster never ends the subscription unnoticed:
 

@@ -1,6 +1,7 @@
 """The SDK in processes that fork or use gevent: plain programs, multiprocessing, gunicorn and Celery."""
 
 import asyncio
+import json
 import os
 import signal
 import socket
@@ -91,6 +92,29 @@ def test_a_child_works_and_its_parent_is_unaffected(cluster: Cluster, program: s
         lines = output_of(process).splitlines()
     has_subscription = program in ("watches_and_scans", "running_event_loop")
     assert ["subscribe after the fork" in line for line in lines] == [True] * has_subscription, lines
+
+
+@pytest.mark.long
+@pytest.mark.ci
+@pytest.mark.parametrize(("method", "has_callback"), [("fork", False), ("forkserver", True), ("spawn", True)])
+def test_the_table_of_start_methods(cluster: Cluster, method: str, has_callback: bool) -> None:
+    """These are the rows of the table in docs/develop/processes.md, for a first worker and for a later one."""
+    expected = {
+        "callback": has_callback,
+        "callback in its own fork": False,
+        "cache": True,
+        "parent's lock": False,
+        "lock after exit": False,
+    }
+    program = str(ROOT / "tests/e2e/forking/start_methods.py")
+    with Client(cluster.endpoints, ca=cluster.ca) as client:
+        client.put_many({f"{method}/levels/ready": "yes", f"{method}/levels/retired": "yes"})
+        with python(cluster, program, method, prefix=f"{method}/") as process:
+            printed = output_of(process)
+        assert [json.loads(line) for line in printed.splitlines() if line.startswith("{")] == [expected] * 2, printed
+
+        # The parent and the second worker were called for the last change, and a fork server was not.
+        assert client.get(f"{method}/calls").text == str(1 + has_callback)
 
 
 @pytest.mark.long

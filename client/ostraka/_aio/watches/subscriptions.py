@@ -8,10 +8,13 @@ is waiting for the end. Otherwise it continues, because nobody would notice its 
 Rule 4. `on_error` is called only at the end. It may subscribe again, and would otherwise get each event twice.
 Rule 5. The source resumes from its position. Without a usable one, it reads the current state. It delivers all of that
 state under rule 2, and the keys that differ under rule 3, followed by the deletes that the function has missed.
+Rule 6. If the function fails in a subscription that a gap would end, the event is put back and delivered again, so the
+position never passes it. The subscription ends after `REPEAT_S`. Any other subscription continues with the next event.
 """
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Final
 
 from ostraka._aio.watches.delivery import Delivery
@@ -22,11 +25,25 @@ from ostraka._protocol.feed.cursor import Cursor
 from ostraka._protocol.feed.feed import Batch, Feed, InitialPage
 from ostraka._protocol.position import Position
 from ostraka._protocol.values import Event
+from ostraka._util.waiting import Backoff
 from ostraka.errors import Compacted, FutureRevision, OstrakaError, Retryable
 from ostraka.v1 import watch_pb2
 from ostraka.v1.watch_pb2 import WatchRequest
 
+REPEAT_S: Final = 30.0
+"""The time after a function's first failure for an event during which the call is repeated."""
+REPEAT_BACKOFF: Final = Backoff(0.1, 5.0)
+
 _LOST_POSITION: Final = Compacted, FutureRevision
+
+
+@dataclass(slots=True)
+class _FailedCalls:
+    """The failures of a subscription's function for one event."""
+
+    event: Event
+    deadline: float
+    count: int = 0
 
 
 class EventSource:
@@ -66,6 +83,16 @@ class EventSource:
         """One token for each block of `awaited` that can receive an error. Unlike a counter, a set needs no lock."""
         self._position_before_gap: Position | None = None
         """The position that is reported until a gap has been bridged. A program must not save None in its place."""
+        self._failed: _FailedCalls | None = None
+
+    def successor(self, spec: WatchSpec) -> EventSource:
+        """Return a source that has not begun, and continues on the core of `spec` where this closed one has stopped."""
+        source = EventSource(spec, has_error_handler=self._has_error_handler, keeps_trying=self._keeps_trying)
+        source.life.has_started = self.life.has_started
+        source._seen = self._seen
+        source._request = self._resuming_request()
+        source._position_before_gap = self.position
+        return source
 
     # -- for the consumer
 
@@ -82,6 +109,32 @@ class EventSource:
         if self.is_closed or delivery is None or self._watching.caller.is_closed:
             return None
         return delivery.take()
+
+    def put_back(self, event: Event) -> int:
+        """Queue the event that was just taken again, if its function has failed and the program needs every change.
+
+        Return the number of failures for that event, or 0 if it is skipped. The consumer calls this on any thread.
+        """
+        if self._follows_state or (self._bridges_gaps and not self._waiters):
+            return 0
+
+        assert self._delivery is not None, "the feed is not read, and cannot fail, while the consumer has an event"
+        self._delivery.put_back(event)
+        if self._failed is None or self._failed.event is not event:
+            self._failed = _FailedCalls(event, self._watching.clock.now() + REPEAT_S)
+        self._failed.count += 1
+        return self._failed.count
+
+    async def pause_before_repeat(self) -> bool:
+        """Wait after `put_back`, but not beyond the source's end. Return False if the call has failed for too long."""
+        failed = self._failed
+        assert failed is not None
+        now = self._watching.clock.now()
+        if now >= failed.deadline:
+            return False
+        until = min(now + REPEAT_BACKOFF.pause_s(failed.count), failed.deadline)
+        await self.life.wait_until(lambda: self.life.has_ended, until)
+        return True
 
     async def wait_for_start(self) -> None:
         """Wait until the source has started or is closed. Raises the error that has prevented the start."""
@@ -206,9 +259,12 @@ class EventSource:
                 self._position_before_gap = self.position
             self._delivery = None
             self._request = continuation(self._request, None)
-        elif self._delivery is not None:
-            self._request = continuation(self._request, self._delivery.position)
+        else:
+            self._request = self._resuming_request()
         return True
+
+    def _resuming_request(self) -> WatchRequest:
+        return self._request if self._delivery is None else continuation(self._request, self._delivery.position)
 
     def _continues_after(self, error: OstrakaError) -> bool:
         if isinstance(error, Retryable) and (self.life.has_started or self._keeps_trying):

@@ -322,10 +322,11 @@ async def test_a_subscription_calls_its_function_in_order_and_needs_no_reference
 async def test_an_exception_in_a_callback_is_logged_and_the_calls_continue(
     cluster, client, clock, kind, caplog
 ) -> None:
-    @client.on_change(prefix="", after=1)
+    @client.on_change(prefix="")
     def fail(event) -> None:
         raise kind(event.key)
 
+    await fail.started()
     await put_all(client, "a", "b")
     await clock.sleep(1)
     assert [(record.exc_info[0], record.exc_info[1].args) for record in caplog.records] == [
