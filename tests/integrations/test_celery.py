@@ -275,14 +275,12 @@ def test_a_standby_whose_only_task_was_renamed_takes_over(site):
 def test_a_standby_with_another_broker_exits_with_its_worker_and_never_waits_for_the_lock(
     site, monkeypatch, is_embedded
 ):
-    site.started()
+    active = site.started()
+    if is_embedded:
+        monkeypatch.setattr(integration, "current_process", lambda: beat.EmbeddedService(active.app))
     standby, signalled = site.beat(broker_url="memory:///staging"), []
     monkeypatch.setattr(type(standby._lock), "acquire", None)
     monkeypatch.setattr(os, "kill", lambda *arguments: signalled.append(arguments))
-    if is_embedded:
-        monkeypatch.setattr(integration, "current_process", lambda: embedded)
-        embedded = beat.EmbeddedService(standby.app)
-        embedded._parent_pid = os.getppid()
 
     with pytest.raises(ImproperlyConfigured, match="its own ostraka_beat_prefix"):
         standby.tick()

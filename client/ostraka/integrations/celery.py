@@ -114,6 +114,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         """The state that was last logged for each subject, such as "role"."""
         self._outage: type[Exception] | None = None
         """The class of the error that ended the latest tick, or None if that tick succeeded."""
+        is_embedded = isinstance(getattr(current_process(), "service", None), beat.Service)
+        self._worker_pid = os.getppid() if is_embedded else None
+        """The process of `celery worker --beat` that has started this one, if any."""
         super().__init__(app, *args, **kwargs)
 
     def _new_lock(self, app: Celery) -> Lock:
@@ -144,7 +147,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 self._resign()
             return _RETRY_S
         except Exception as error:
-            _stop_embedding_worker(error)
+            self._stop_worker(error)
             raise
         finally:
             self._disconnect()
@@ -170,6 +173,12 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             _logger.error("beat: This run of %s may not have reached the broker, and is not repeated.", entry.name)
             self._disconnect()
             raise
+
+    def _stop_worker(self, error: Exception) -> None:
+        """Ask the worker of an embedded beat for a warm shutdown, because Celery would never restart that beat."""
+        if (parent := os.getppid()) == self._worker_pid:  # The parent changes if the worker has already exited.
+            _logger.critical("beat: The worker is stopped, because its embedded beat cannot continue: %s", error)
+            os.kill(parent, signal.SIGTERM)
 
     def _try_to_become_active(self) -> bool:
         """Return whether this process holds the lock, after waiting briefly for it if necessary."""
@@ -424,15 +433,6 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         if self._reported.get(subject) != state:
             self._reported[subject] = state
             _logger.log(level, "beat: %s", message)
-
-
-def _stop_embedding_worker(error: Exception) -> None:
-    """Ask the worker for a warm shutdown if this process is its embedded beat, which Celery would never restart."""
-    current = current_process()
-    is_embedded = isinstance(getattr(current, "service", None), beat.Service)
-    if is_embedded and os.getppid() == current._parent_pid:  # Otherwise the worker has already exited.
-        _logger.critical("beat: The worker is stopped, because its embedded beat cannot continue: %s", error)
-        os.kill(os.getppid(), signal.SIGTERM)
 
 
 def _described(schedule: Any) -> str:

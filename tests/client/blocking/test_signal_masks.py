@@ -111,7 +111,7 @@ def test_every_module_that_starts_a_thread_blocks_its_signals():
     def violations(path):
         if "threading.Thread(" in path.read_text():
             names = [dotted(call.func) for call in calls(parsed(path))]
-            if names.count("threading.Thread") > names.count("thread_signals.blocking"):
+            if names.count("threading.Thread") > names.count("thread_signals.blocking") + names.count("blocking"):
                 yield "a thread's function is not wrapped with `thread_signals.blocking`"
 
     # The command line is an application, and handles its signals itself.

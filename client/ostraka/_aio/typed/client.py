@@ -85,7 +85,7 @@ class TypedFactory:
                 members that the type does not declare. With "drop", they remove them, as any other put does.
             allow_similar: A stored value is invalid if it has an unknown member and lacks a field, and their names
                 differ only by case, separators and at most two edits. List the members that are no misspellings, such
-                as a retired "min_price" beside a new "max_price", or pass True to turn off the check.
+                as a retired "min_price" if "max_price" is new, or pass True to turn off the check.
 
         Returns:
             The typed client. It shares this client's connections, and does not need to be closed.
