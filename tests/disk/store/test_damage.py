@@ -23,7 +23,8 @@ from ostraka_server.disk.store import (
 )
 from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.disk.store.scrubbing import verify_file
-from ostraka_server.levels import HIGHEST
+from ostraka_server.disk.store.verification import Checks, verify_in_steps
+from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.values import Delta, MachineState, Row
 from tests.disk.store.filled_stores import OWNER
 from tests.disk.store.histories import History
@@ -31,13 +32,15 @@ from tests.machine.bases import stored_at
 from tests.past_rows import PastRow
 from tests.tiers import scaled
 
-TABLES = ("kv", "past", "record")
+ROW_TABLES = {HIGHEST: ("recent", "settled"), Level.FIRST: ("kv",)}
+"""The tables that have a key's metadata, in today's layout and in that of the first releases."""
+LAYOUTS = pytest.mark.parametrize("store", ROW_TABLES, ids=["indexed", "inline"], indirect=True)
 
 SIZES = (0, 3, 20, 100, 300, 6000)
 """The sizes of values. Some are empty, and some do not fit a page."""
 
-type Contents = tuple[MachineState | None, list[tuple[object, ...]], list[tuple[object, ...]], list[tuple[object, ...]]]
-EMPTY: Contents = (None, [], [], [])
+type Contents = tuple[object, ...]
+EMPTY: Contents = (None,)
 
 
 def histories(seed: int) -> History:
@@ -45,9 +48,21 @@ def histories(seed: int) -> History:
 
 
 def contents(store: Store) -> Contents:
-    """Return the state and all rows of every table."""
-    kv, past, record = (store._reader.execute(f"SELECT * FROM {table}").fetchall() for table in TABLES)
-    return store.state(), kv, past, record
+    """Return the state, the records, the current and the old versions, and the change log."""
+    state = store.state()
+    if state is None:
+        return EMPTY
+
+    with store.scan(b"", None, values=True) as batches:
+        rows = [row for batch in batches for row in batch]
+    old_versions = store._reader.execute("SELECT * FROM past").fetchall()
+    changes = store.logged(b"", None, 0, state.revision, None) if store.level == HIGHEST else None
+    return state, store.records(), rows, [store.get(row[0]) for row in rows], old_versions, changes
+
+
+def change_rows(store: Store, statement: str) -> None:
+    """Run a statement on each table that can have a key's metadata, and check that it has changed a row."""
+    assert sum(store._writer.execute(statement.format(table)).rowcount for table in ROW_TABLES[store.level])
 
 
 @pytest.fixture(scope="module")
@@ -101,16 +116,18 @@ def test_readable_store_has_the_written_contents(page_bytes: int) -> None:
 
 
 @pytest.fixture
-def store() -> Store:
+def store(request: pytest.FixtureRequest) -> Store:
+    level = getattr(request, "param", HIGHEST)
     store = opened(b"")
     for slot in (1, 2):
         rows = [Row(b"%d" % number, b"value %d" % slot, 1, slot, 1) for number in range(10)]
         past = [PastRow(*row[:3], slot - 1, 1, 0, slot) for row in rows]
         records = {b"one": b"%d" % slot, b"other": b"same"}
-        store.write(Delta({row.key: row for row in rows}, past, records, MachineState(slot, slot, bytes(16), HIGHEST)))
+        store.write(Delta({row.key: row for row in rows}, past, records, MachineState(slot, slot, bytes(16), level)))
     return store
 
 
+@LAYOUTS
 @pytest.mark.scaled
 def test_metadata_of_a_store_is_verified(store: Store) -> None:
     """With only ten rows, most of the image is the header, schema, owner and state."""
@@ -119,30 +136,40 @@ def test_metadata_of_a_store_is_verified(store: Store) -> None:
         flipped = bytearray(image)
         flipped[at] ^= 1 << random.randrange(8)
         try:
-            found = opened(bytes(flipped))
+            found = contents(opened(bytes(flipped)))
         except DamagedStore, UnknownStore:
             continue
-        assert contents(found) in (written, EMPTY), at
+        assert found in (written, EMPTY), at
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        "UPDATE kv SET value = 'other' WHERE key = x'33'",
-        "UPDATE kv SET version = 2 WHERE key = x'33'",
-        "UPDATE kv SET mod_revision = 1 WHERE key = x'33'",
-        "UPDATE kv SET value_crc = 0 WHERE key = x'33'",
-        "UPDATE kv SET crc = 0 WHERE key = x'33'",
-    ],
-)
+@pytest.mark.parametrize("in_sql", [False, True], ids=["at a start", "in a scrub"])
+@pytest.mark.parametrize("column", ["key", "value", "lease"])
+def test_a_blob_that_has_become_a_text_is_detected(store: Store, column: str, in_sql: bool) -> None:
+    """One bit tells the two apart. The change log would omit such a key, because texts sort before all blobs."""
+    database = store._writer
+    database.execute("PRAGMA writable_schema = ON")
+    database.execute("UPDATE sqlite_schema SET sql = replace(sql, ') STRICT', ')') WHERE name = 'version'")
+    database.execute("PRAGMA writable_schema = RESET")
+    database.execute(f"UPDATE version SET {column} = CAST({column} AS TEXT) WHERE id = (SELECT max(id) FROM version)")
+    with pytest.raises(DamagedStore):
+        list(verify_in_steps(database, "store", Checks.VALUES, in_sql=in_sql))
+
+
+@LAYOUTS
+@pytest.mark.parametrize("change", ["value = x'00'", "version = 2", "mod_revision = 1", "value_crc = 0", "crc = 0"])
 def test_a_row_that_changed_while_the_store_was_open_is_not_served(store: Store, change: str) -> None:
-    store._writer.execute(change.replace("'other'", "x'00'"))
+    is_value = change.startswith("value =")
+    if is_value and store.level == HIGHEST:
+        store._writer.execute(f"UPDATE version SET {change} WHERE key = x'33'")
+    else:
+        change_rows(store, f"UPDATE {{}} SET {change} WHERE key = x'33'")
+
     assert store.get(b"4") == Row(b"4", b"value 2", 1, 2, 1)
     with pytest.raises(DamagedStore, match="checksum mismatch in the row of key b'3'"):
         store.get(b"3")
     with pytest.raises(DamagedStore), store.scan(b"", None, values=True) as rows:
         list(rows)
-    if "SET value =" not in change:  # A scan of only the keys does not read values.
+    if not is_value:  # A scan of only the keys does not read values.
         with pytest.raises(DamagedStore), store.scan(b"", None, values=False) as rows:
             list(rows)
 
@@ -192,26 +219,48 @@ def test_damaged_state_is_detected(store: Store, column: str) -> None:
             read()
 
 
-@pytest.mark.parametrize("crc", ["0.5", "x'00'", "-1", "1 << 32", "1 << 62"])
-def test_rows_with_an_impossible_checksum_are_not_overwritten(store: Store, crc: str) -> None:
+IMPOSSIBLE_CHECKSUMS = pytest.mark.parametrize("crc", ["0.5", "x'00'", "-1", "1 << 32", "1 << 62"])
+
+
+def set_checksums(store: Store, crc: str) -> None:
     """Damage can change the type of a cell, regardless of the table's schema."""
     database = store._writer
     database.execute("PRAGMA writable_schema = ON")
-    database.execute("UPDATE sqlite_schema SET sql = replace(sql, 'STRICT, ', '') WHERE name = 'kv'")
+    change_rows(store, "UPDATE sqlite_schema SET sql = replace(sql, 'STRICT, ', '') WHERE name = '{}'")
     database.execute("PRAGMA writable_schema = RESET")
-    database.execute(f"UPDATE kv SET crc = {crc}")
+    change_rows(store, f"UPDATE {{}} SET crc = {crc}")
+
+
+@IMPOSSIBLE_CHECKSUMS
+def test_deleting_rows_with_an_impossible_checksum_does_not_hide_the_damage(store: Store, crc: str) -> None:
+    set_checksums(store, crc)
+    deletes = Delta(dict.fromkeys(b"%d" % number for number in range(10)), (), {}, MachineState(3, 3, b"", HIGHEST))
+
+    def delete_and_verify() -> None:
+        store.write(deletes)
+        list(verify_in_steps(store._writer, "store", Checks.INDEX_TOTALS))
+
+    with pytest.raises(DamagedStore):
+        delete_and_verify()
+
+
+@IMPOSSIBLE_CHECKSUMS
+@pytest.mark.parametrize("store", [Level.FIRST], indirect=True)
+def test_inline_rows_with_an_impossible_checksum_are_not_overwritten(store: Store, crc: str) -> None:
+    set_checksums(store, crc)
     before = store.state()
     for keys in (b"3",), (b"3", b"4"):
         with pytest.raises(DamagedStore):
-            store.write(Delta(dict.fromkeys(keys), (), {}, MachineState(3, 3, bytes(16), HIGHEST)))
+            store.write(Delta(dict.fromkeys(keys), (), {}, MachineState(3, 3, bytes(16), store.level)))
     assert store.state() == before
 
 
+@LAYOUTS
 @pytest.mark.parametrize(
     "change",
     [
-        "DELETE FROM kv WHERE key = x'33'",
-        "DELETE FROM kv",
+        "DELETE FROM {} WHERE key = x'33'",
+        "DELETE FROM {}",
         "old row",
         "DELETE FROM past WHERE run = (SELECT max(run) FROM past)",
         "DELETE FROM past",
@@ -223,12 +272,13 @@ def test_rows_with_an_impossible_checksum_are_not_overwritten(store: Store, crc:
 def test_missing_or_resurrected_rows_are_detected_at_the_next_start(store: Store, change: str) -> None:
     if change == "old row":
         old = opened(b"")
-        old.write(Delta({b"3": Row(b"3", b"value 1", 1, 1, 1)}, (), {}, MachineState(1, 1, bytes(16), HIGHEST)))
-        row = old._writer.execute("SELECT * FROM kv").fetchone()
-        store._writer.execute("INSERT OR REPLACE INTO kv VALUES (?, ?, ?, ?, ?, ?, ?)", row)
+        old.write(Delta({b"3": Row(b"3", b"value 1", 1, 1, 1)}, (), {}, MachineState(1, 1, bytes(16), store.level)))
+        (row,) = (row for table in ROW_TABLES[store.level] for row in old._writer.execute(f"SELECT * FROM {table}"))
+        change_rows(store, "DELETE FROM {} WHERE key = x'33'")
+        store._writer.execute(f"INSERT INTO {ROW_TABLES[store.level][-1]} VALUES ({', '.join('?' * len(row))})", row)
     else:
-        store._writer.execute(change)
-    with pytest.raises(DamagedStore, match="has missing, extra or outdated rows"):
+        change_rows(store, change)
+    with pytest.raises(DamagedStore, match=r"has missing, extra(,| or) outdated"):
         opened(store._writer.serialize())
 
 
@@ -269,7 +319,7 @@ def test_the_snapshot_of_a_damaged_store_fails_its_verification(tmp_path: Path) 
     store = Store.open(factory, OWNER)
     store.write(histories(1).delta(40))
     assert take(factory).slot == 1
-    store._writer.execute("UPDATE kv SET value = x'00' WHERE key = (SELECT max(key) FROM kv)")
+    store._writer.execute("UPDATE version SET value = x'00' WHERE id = (SELECT max(id) FROM version)")
     with pytest.raises(DamagedStore, match="checksum mismatch in the row") as caught:
         verify_snapshot(factory, take(factory))
     assert str(caught.value).startswith(str(tmp_path / "s.db") + " is damaged")

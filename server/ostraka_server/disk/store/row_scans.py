@@ -15,7 +15,7 @@ from ostraka_server.disk.store.versions import checked_lease
 _HAS_ITS_CRC: Final = "crc = crc32(pack(mod_revision - age, mod_revision, version, value_crc), crc32(key))"
 
 # The order is descending, because SQLite would find the next higher id without visiting the interior pages.
-_SUM_REACHABLE: Final = f"""SELECT count(*), sum({VERSION_WEIGHT}), max(length(lease))
+_SUM_REACHABLE: Final = f"""SELECT count(*), sum({VERSION_WEIGHT}), max(lease != x'')
 FROM (SELECT id FROM version WHERE id BETWEEN ? AND ? ORDER BY id DESC LIMIT -1) CROSS JOIN version USING (id)"""
 
 
@@ -66,10 +66,10 @@ class RowScanner:
             check_order((last_id, *ids), self._store_name)
 
             # A scan can find rows that a lookup misses because of a damaged interior page, so each id is looked up.
-            reachable, weights, lease_bytes = self._connection.execute(_SUM_REACHABLE, bounds).fetchone()
+            reachable, weights, has_leases = self._connection.execute(_SUM_REACHABLE, bounds).fetchone()
             if not ids or reachable != len(ids):
                 raise DamagedStore(self._store_name, "a lookup cannot find some rows of the table version")
-            if lease_bytes:
+            if has_leases:
                 self._verify_leases(bounds)
 
             total = total.plus(Total(reachable, weights or 0))
@@ -110,7 +110,7 @@ class RowScanner:
         return self._collected
 
     def _verify_leases(self, bounds: tuple[int, int]) -> None:
-        rows = "version WHERE id BETWEEN ? AND ? AND length(lease)"
+        rows = "version WHERE id BETWEEN ? AND ? AND lease != x''"
         leases, crcs = select_columns(self._connection, ("lease",), ("crc",), rows, bounds, self._store_name)
         for lease, crc in zip(leases, crcs, strict=True):
             checked_lease(lease, crc, self._store_name)
