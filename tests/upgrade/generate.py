@@ -24,7 +24,7 @@ from tests.e2e.harness import Cluster, configured, data_replica, until
 from tests.e2e.member import Member
 from tests.e2e.tools.packages import build
 from tests.repo.sources import ROOT
-from tests.upgrade import administered, batched, bounded, failed, logs, releases, sharded, upgraded, zoned
+from tests.upgrade import administered, batched, bounded, failed, logs, releases, restored, sharded, upgraded, zoned
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Json, fill, normalized, seen, stage
 from tests.upgrade.sessions import commands
@@ -53,6 +53,7 @@ def main() -> None:
         archives += asyncio.run(_archive_batched(directory / "batched", directory / "installed"))
         archives += asyncio.run(_archive_zoned(directory / "zoned", prefix))
         archives += asyncio.run(_archive_bounded(directory / "bounded", prefix))
+        archives += asyncio.run(_archive_restored(directory / "restored", prefix))
         for failure in failed.FAILURES:
             archives += asyncio.run(_archive_failed(failure, directory / failure.operation, directory / "installed"))
 
@@ -228,6 +229,31 @@ async def _archive_bounded(directory: Path, prefix: tuple[str, ...]) -> list[Pat
         data = {member.name: member.node.directory / "data" for member in cluster}
         async with _started(cluster) as client:
             await bounded.fill(cluster, client)
+            cluster.kill()
+        releases.pack(killed, data, {})
+
+        async with _started(cluster):
+            assert set(cluster.terminate().values()) == {0}
+        releases.pack(stopped, data, {})
+    return [killed, stopped]
+
+
+async def _archive_restored(directory: Path, prefix: tuple[str, ...]) -> list[Path]:
+    """Return the archives of a node with the contents of `restored.py`: killed, and stopped."""
+    killed, stopped = map(directory.with_name, restored.ARCHIVES)
+    backup = directory / "backup.db"
+
+    def ostraka(cluster: Cluster) -> tuple[str, ...]:
+        return (*prefix, sys.executable, "-m", "ostraka", "--endpoints", cluster.endpoints[0])
+
+    with configured(directory / "lost", size=1, wrapper=lambda node: prefix) as cluster:
+        async with _started(cluster):
+            await asyncio.to_thread(restored.back_up, ostraka(cluster), backup)
+
+    with configured(directory / "cluster", size=1, wrapper=lambda node: prefix) as cluster:
+        data = {member.name: member.node.directory / "data" for member in cluster}
+        async with _started(cluster):
+            await asyncio.to_thread(output, *ostraka(cluster), "restore", str(backup))
             cluster.kill()
         releases.pack(killed, data, {})
 
