@@ -27,14 +27,16 @@ unexport PYTHONDONTWRITEBYTECODE
 SIM := TIER SEEDS HOURS FIRST SEED KEEP WITHOUT SECONDS MEMBERS LOAD MUTANT
 
 .DELETE_ON_ERROR:
-.PHONY: outdated help venv run static test test-deep test-long test-ci test-release interop guest soak sim mutants mutate bench report docs tools proto format clean
+.PHONY: help venv run static test test-deep test-long test-ci test-release interop guest soak sim mutants mutate bench report docs tools proto format clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r target what; do \
 		printf '  make %-12s %s\n' "$$target" "$$what"; done
 
+OUTDATED:
+
 # This file is a symbolic link to a specific Python. If that Python is too old or has been uninstalled, .venv is recreated.
-$(BIN)/python: $(shell $(BIN)/python $(IS_NEW_ENOUGH) || echo outdated)
+$(BIN)/python: $(shell $(BIN)/python $(IS_NEW_ENOUGH) || echo OUTDATED)
 	@$(PYTHON) $(IS_NEW_ENOUGH) || $(NO_PYTHON)
 	@echo 'Creating .venv'
 	@$$($(PYTHON) -c 'import os, sys; print(os.path.realpath(sys.executable))') -m venv --clear .venv

@@ -37,6 +37,8 @@ class Options(NamedTuple):
 class _Attribute(NamedTuple):
     annotation: str = ""
     docstring: str = ""
+    declaration: str = ""
+    """The whole `type` statement of an alias."""
 
 
 class _Source(str):
@@ -99,7 +101,7 @@ def _declaration_and_docstring(owner: Any, name: str) -> tuple[str, str]:
     attribute = _attribute(owner, name)
     if inspect.ismodule(owner) and isinstance(target, str | int | float):
         return f"{name} = {target!r}", attribute.docstring
-    declaration = f"{name}: {attribute.annotation}" if attribute.annotation else ""
+    declaration = f"{name}: {attribute.annotation}" if attribute.annotation else attribute.declaration
     return declaration, attribute.docstring
 
 
@@ -159,6 +161,8 @@ def _own_attributes(scope: Any) -> dict[str, _Attribute]:
         match statement, following:
             case ast.Assign([target]) | ast.AnnAssign(target), ast.Expr(ast.Constant(str(text))):
                 found[ast.unparse(target).removeprefix("self.")] = _Attribute(annotation, text)
+            case ast.TypeAlias(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
+                found[name] = _Attribute(docstring=text, declaration=ast.unparse(statement))
             case ast.AnnAssign(ast.Name(name)), _:
                 found[name] = _Attribute(annotation)
     return found

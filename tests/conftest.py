@@ -8,11 +8,12 @@ from collections.abc import Generator
 from types import FrameType
 
 import pytest
-from hypothesis import settings
+from hypothesis import given, settings, strategies
 
 from tests import checks, stored_times, tiers
 from tests.e2e import member
 from tests.processes import kill_descendants, ticks_since_boot
+from tests.rigs import clocks
 from tests.simulation import seeds
 from tests.tier_times import TierTimes
 
@@ -35,6 +36,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=[each.value for each in tiers.Tier], help="run only the tests of this tier")
     parser.addoption("--check", type=checks.Check, choices=list(checks.Check), help="run only this check's tests")
     parser.addoption("--store-times", action="store_true", help=f"update {stored_times.FILE} after the run")
+    parser.addoption("--eager-tasks", action="store_true", help="give the loops of virtual time an eager task factory")
     parser.addoption("--seed-shift", type=int, default=0, help="give all simulations other seeds")
 
 
@@ -53,6 +55,7 @@ def pytest_configure(config: pytest.Config) -> None:
             raise pytest.UsageError("the quick tier has no stored times: add --check, --tier=deep or --tier=long")
         config.pluginmanager.register(stored_times.StoreTimes(config.rootpath))
 
+    clocks.has_eager_tasks = config.getoption("eager_tasks")
     seeds.set_shift(config.getoption("seed_shift"))
 
     examples = tiers.scaled(HYPOTHESIS_EXAMPLES)
@@ -80,6 +83,9 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Exclude the imported modules and the collected tests from garbage collection, which would rescan them often."""
+    # Hypothesis looks once for the owner of its random source, and would not find a frozen one.
+    given(strategies.none())(lambda _: None)()
+
     gc.disable()
     try:
         return (yield)

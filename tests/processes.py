@@ -1,5 +1,6 @@
 """Runs servers in the background, and finds and kills the processes that a test has started."""
 
+import ctypes
 import os
 import signal
 import subprocess
@@ -12,6 +13,17 @@ from pathlib import Path
 from ostraka.testing._devcluster.launcher import Launcher, log_tail
 
 LOG_LINES = 20
+
+_PIDFD_OPEN = 434
+"""The number of the system call, which is the same on all architectures."""
+
+
+def open_process(pid: int) -> int:
+    """Return a descriptor that becomes readable when a process exits. Some builds of Python lack `os.pidfd_open`."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 @contextmanager

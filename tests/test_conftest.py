@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests import stored_times
+from tests.processes import open_process
 
 MODULES = {
     "by_a_call": "import pytest\ndef test_it(): pytest.skip('no tool')",
@@ -370,7 +371,9 @@ def test_a_test_that_times_out_fails_and_leaves_no_process_behind(tmp_path: Path
     output = _pytest(HANGS, tmp_path, "--timeout=300")
     assert " 2 failed, 2 passed" in output
     assert "Timeout" in output
-    with suppress(ProcessLookupError), open(os.pidfd_open(int((tmp_path / "pid").read_text()))) as grandchild:
+    pid = int((tmp_path / "pid").read_text())
+    with suppress(ProcessLookupError), open(open_process(pid)) as grandchild:
         exited = select.select([grandchild], [], [], 60)[0]
-        signal.pidfd_send_signal(grandchild.fileno(), signal.SIGKILL)
+        if not exited:
+            os.kill(pid, signal.SIGKILL)
         assert exited

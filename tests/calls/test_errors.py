@@ -1,7 +1,7 @@
 """The error replies: their wire values, their guarantees, and how a node handles them."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import pytest
 
@@ -49,13 +49,13 @@ BUILDERS = [
     if function.__module__ == errors.__name__ and function is not errors.as_reply
 ]
 SAMPLES = {
-    "bytes": b"key",
-    "str": "n7",
-    "int": 9,
-    "bool": True,
-    "Sequence[str]": ["n7 is old"],
-    "Sequence[int]": [1, 2],
-    "Rejected": Rejected(Reason.INVALID, "why"),
+    bytes: b"key",
+    str: "n7",
+    int: 9,
+    bool: True,
+    Sequence[str]: ["n7 is old"],
+    Sequence[int]: [1, 2],
+    Rejected: Rejected(Reason.INVALID, "why"),
 }
 
 OUTCOME_UNKNOWN = {
@@ -73,7 +73,7 @@ EITHER_OUTCOME = [builder for builder in BUILDERS if "surely_not_done" in inspec
 
 def built(builder: Callable[..., Reply], **given: object) -> Reply:
     parameters = inspect.signature(builder).parameters
-    return builder(**{name: SAMPLES[str(each.annotation)] for name, each in parameters.items()} | given)
+    return builder(**{name: SAMPLES[each.annotation] for name, each in parameters.items()} | given)
 
 
 def test_conditions_keep_the_wire_values_of_the_releases() -> None:

@@ -23,11 +23,21 @@ def in_words(annotation: object, name_of: Callable[[object], str | None]) -> lis
     """The types that an annotation allows, each in words; `name_of` names the project's own classes and aliases."""
     if typing.get_origin(annotation) in (typing.ClassVar, typing.Final):
         (annotation,) = typing.get_args(annotation)
+    annotation = unaliased(annotation)
     if is_union(annotation):
         return sorted({word for each in typing.get_args(annotation) for word in in_words(each, name_of)})
     if typing.get_origin(annotation) is typing.Literal:
         return sorted(map(repr, typing.get_args(annotation)))
     return [_word(annotation, name_of)]
+
+
+def unaliased(annotation: Any) -> object:
+    """Return the type that a `type` statement stands for, or else the annotation itself."""
+    if isinstance(annotation, typing.TypeAliasType):
+        return unaliased(annotation.__value__)
+    if isinstance(typing.get_origin(annotation), typing.TypeAliasType):
+        return annotation.__value__[typing.get_args(annotation)]
+    return annotation
 
 
 def is_own(kind: type) -> bool:

@@ -18,7 +18,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from ostraka._util.public import defining_module
-from tests.compatibility.annotations import PRIVATE, in_words, is_own, is_union, resolved
+from tests.compatibility.annotations import PRIVATE, in_words, is_own, is_union, resolved, unaliased
 from tests.compatibility.comparison import GIVEN, NEEDED, Offer
 from tests.repo import sources
 
@@ -88,7 +88,7 @@ class _Sdk:
             there = importlib.import_module(module)
             self._modules[module] = {name: getattr(there, name) for name in wanted if hasattr(there, name)}
             for name, value in self._modules[module].items():
-                if callable(value) or is_union(value):
+                if callable(value) or is_union(unaliased(value)):
                     self._paths.setdefault(id(value), f"{module}.{name}")
 
     def things(self) -> Things:
@@ -105,7 +105,7 @@ class _Sdk:
             yield path, {"is": value.__name__}
         elif path.startswith(FIXTURES):
             yield path, {"is a fixture": "fixture" in type(value).__name__.lower()}
-        elif is_union(value):
+        elif is_union(unaliased(value)):
             yield path, {"one of": self._types(value, {})}
         elif isinstance(value, type):
             yield from self._class(path, value)

@@ -17,20 +17,19 @@ numbers = st.integers(0, 2**64 - 1)
 ballots = st.builds(Ballot, st.integers(0, 2**32 - 1), numbers, numbers)
 entries = st.builds(Entry, numbers, ballots, st.binary(max_size=20))
 FIELDS = {
-    "Ballot": ballots,
-    "int": numbers,
-    "bool": st.booleans(),
-    "bool | None": st.none() | st.booleans(),
-    "bytes": st.binary(max_size=40),
-    "tuple[Faulty, ...]": st.lists(st.builds(Faulty, numbers, ballots), max_size=4).map(tuple),
-    "tuple[Entry, ...]": st.lists(entries, max_size=4).map(tuple),
-    "tuple[int, ...]": st.lists(numbers, max_size=4).map(tuple),
+    Ballot: ballots,
+    int: numbers,
+    bool: st.booleans(),
+    bytes: st.binary(max_size=40),
+    tuple[Faulty, ...]: st.lists(st.builds(Faulty, numbers, ballots), max_size=4).map(tuple),
+    tuple[Entry, ...]: st.lists(entries, max_size=4).map(tuple),
+    tuple[int, ...]: st.lists(numbers, max_size=4).map(tuple),
 }
 
 
 def messages_of(kind: type) -> st.SearchStrategy[ReplicaMessage]:
     built: st.SearchStrategy[ReplicaMessage] = st.builds(
-        kind, **{f.name: FIELDS[str(f.type)] for f in dataclasses.fields(kind)}
+        kind, **{f.name: FIELDS[f.type] for f in dataclasses.fields(kind)}
     )
     # In an Accept, every entry has the ballot of the message.
     return built.map(_of_one_ballot) if kind is m.Accept else built

@@ -41,7 +41,7 @@ def fill(storage, *, base=SLOT, owner=OWNER, is_damaged=False):
         store.write(some_delta(SLOT))
     if is_damaged:
         with closing(sqlite3.connect(storage.store(FIRST_GROUP).name)) as connection, connection:
-            assert connection.execute("DELETE FROM kv").rowcount
+            assert connection.execute("DELETE FROM settled").rowcount
 
 
 @asynccontextmanager

@@ -5,7 +5,6 @@ from copy import deepcopy
 import pytest
 
 from ostraka_server.epochs import Configuration, encode_seal
-from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, children_in
 from ostraka_server.machine.records import MalformedRecord
 from ostraka_server.values import EMPTY_STATE
@@ -18,7 +17,7 @@ from tests.machine.splitting import split_entry
 
 SECOND = {1: "n1", 2: "n2", 4: "n4"}
 THIRD = {5: "n5"}
-EMPTY = entry(level=Level.MEMBERSHIP)
+EMPTY = entry()
 
 
 def seal(epoch, voters):

@@ -22,7 +22,7 @@ def test_a_no_op_takes_a_slot_and_changes_nothing_else() -> None:
         (Entry(number=1).SerializeToString(), "level 0;"),
         (
             Entry(format=HIGHEST + 1).SerializeToString(),
-            f"level {HIGHEST + 1}; .* 4, 9, 10, .*, 16, {HIGHEST}: install a release .* The data is untouched",
+            f"level {HIGHEST + 1}; .* 4, 9, 10, .*, {HIGHEST}: install a release .* The data is untouched",
         ),
         (b"\xff\xff\xff", "not an entry"),
     ],

@@ -1,6 +1,7 @@
 """How a shard's feature level is raised, and what that changes."""
 
 import struct
+from functools import partial
 from hashlib import blake2b
 
 import pytest
@@ -12,13 +13,15 @@ from ostraka_server.values import MachineState
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import compact, delete, entry, numbered, put, puts, register, txn
 
+first_entry = partial(entry, level=Level.FIRST)
+
 HISTORY = (
-    entry(put(b"a", b"1"), put(b"b", b"2"), wall_ms=1_000),
+    first_entry(put(b"a", b"1"), put(b"b", b"2"), wall_ms=1_000),
     b"",
-    entry(register(7), numbered(put(b"a", b"3"), 7, 1), numbered(put(b"a", b"4"), 7, 1), wall_ms=3_000),
-    entry(puts((b"c", b"5"), (b"d", b"6")), txn(then=[put(b"e", b"7"), delete(b"d")]), wall_ms=5_000),
-    entry(delete(b"a", b"c"), compact(3), compact(3), b"\xff", wall_ms=7_000),
-    entry(numbered(delete(b"c"), 7, 2, 2), numbered(delete(b"c"), 9, 1), wall_ms=9_000),
+    first_entry(register(7), numbered(put(b"a", b"3"), 7, 1), numbered(put(b"a", b"4"), 7, 1), wall_ms=3_000),
+    first_entry(puts((b"c", b"5"), (b"d", b"6")), txn(then=[put(b"e", b"7"), delete(b"d")]), wall_ms=5_000),
+    first_entry(delete(b"a", b"c"), compact(3), compact(3), b"\xff", wall_ms=7_000),
+    first_entry(numbered(delete(b"c"), 7, 2, 2), numbered(delete(b"c"), 9, 1), wall_ms=9_000),
 )
 """A history at level 4 with every kind of command."""
 
@@ -52,7 +55,7 @@ def test_digest_depends_on_the_slot_at_which_the_level_was_raised() -> None:
 
 def test_entry_of_a_lower_level_is_executed_and_does_not_lower_the_level() -> None:
     """A leader may propose several entries before it has applied the one that raises the level."""
-    machine = after(RAISE, entry(put(b"a")))
+    machine = after(RAISE, first_entry(put(b"a")))
     assert (machine.level, machine.revision) == (9, 2)
     assert machine.digest == after(RAISE, entry(put(b"a"), level=9)).digest
 

@@ -156,7 +156,7 @@ def test_repeated_or_out_of_range_split_equals_an_empty_entry():
     other = deepcopy(shards.parent)
     for group, at in ((CHILD, AT), (CHILD, b"c"), (9, AT), (9, b"z"), (9, b"")):
         apply(shards.parent, split_entry(group, at))
-        apply(other, entry())
+        apply(other, entry(level=Level.SHARDS))
         assert not shards.parent.key_range.was_split_at(shards.parent.applied_slot)
     assert shards.parent.key_range.range == (b"", AT)
     assert shards.parent.digest == other.digest

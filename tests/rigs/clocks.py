@@ -19,6 +19,9 @@ ITERATIONS_MAX = 200_000
 """More iterations of the event loop than any test needs at one point in time."""
 EPOCH_MS = 1_700_000_000_000
 
+has_eager_tasks = False
+"""Whether the loops start the SDK's coroutines eagerly, unless it forbids that. pytest's `--eager-tasks` sets this."""
+
 
 class _Selector(selectors.DefaultSelector):
     """A selector that advances the time instead of blocking."""
@@ -36,10 +39,20 @@ class _Selector(selectors.DefaultSelector):
         return super().select(0)
 
 
+def _eager_for_the_sdk(loop, coroutine, **options):
+    """A task factory. The tests and the nodes that share the loop keep their usual order."""
+    frame = getattr(coroutine, "cr_frame", None)
+    if frame is not None and frame.f_globals["__name__"].startswith("ostraka."):
+        options.setdefault("eager_start", True)
+    return asyncio.Task(coroutine, loop=loop, **options)
+
+
 class _Loop(asyncio.SelectorEventLoop):
     def __init__(self, selector: _Selector) -> None:
         self._virtual = selector
         super().__init__(selector)
+        if has_eager_tasks:
+            self.set_task_factory(_eager_for_the_sdk)
 
     def time(self) -> float:
         return self._virtual.now

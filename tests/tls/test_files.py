@@ -1,5 +1,6 @@
 """A node keeps its certificate if the renewed one has a fault that it lacks, and otherwise takes the renewed one."""
 
+import os
 import ssl
 from pathlib import Path
 from types import SimpleNamespace
@@ -90,6 +91,11 @@ def test_the_decision_is_repeated_when_a_certificate_becomes_valid_or_expires(ce
 
     now[0] += 400 * DAY_S
     assert reloaded(files).cert.pem == renewed
+
+
+def test_a_private_key_is_not_written_to_a_disk(certs: Path) -> None:
+    with follow(certs).get().key.as_file() as path:
+        assert os.readlink(path).startswith("/memfd:")
 
 
 @pytest.mark.parametrize("has_memory_files", [True, False])

@@ -19,5 +19,5 @@ def back_up(ostraka, backup):
 async def verify(cluster, client):
     """Check that the job is there, and that a new one gets an id beyond all that the lost cluster can have issued."""
     queue = client.queue(QUEUE)
-    assert await queue.size() >= 1
+    assert (await queue.job(1)).value == b"in the backup"
     assert await queue.put("after the restore") > 1 << 32

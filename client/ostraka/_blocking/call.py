@@ -65,7 +65,7 @@ class BlockingCall[Result]:
         calling_thread.set(self._caller)
         if self.direct is not None:
             self.direct.is_on_loop = True
-        self._task = loop.create_task(self._coroutine)
+        self._task = loop.create_task(self._coroutine, eager_start=False)
         self._task.add_done_callback(self._end)
 
     def cancel(self) -> None:

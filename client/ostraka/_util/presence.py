@@ -10,9 +10,9 @@ import stat
 type AnyPath = str | os.PathLike[str]
 
 
-def exists(path: AnyPath, *, follow_symlinks: bool = True) -> bool:
+def exists(path: AnyPath) -> bool:
     """Return whether a path exists."""
-    return _kind_of(path, follow_symlinks) is not None
+    return _kind_of(path, follow_symlinks=True) is not None
 
 
 def is_file(path: AnyPath) -> bool:

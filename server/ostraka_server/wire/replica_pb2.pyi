@@ -309,14 +309,16 @@ class HeartbeatAck(_message.Message):
         nonce: _builtins.int = ...,
         decided_through: _builtins.int = ...,
         is_behind: _builtins.bool = ...,
-        is_syncing: _builtins.bool = ...,
+        is_syncing: _builtins.bool | None = ...,
         last_orphan: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing", "is_syncing", b"is_syncing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided_through", b"decided_through", "is_behind", b"is_behind", "is_syncing", b"is_syncing", "last_orphan", b"last_orphan", "nonce", b"nonce"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing", "decided_through", b"decided_through", "is_behind", b"is_behind", "is_syncing", b"is_syncing", "last_orphan", b"last_orphan", "nonce", b"nonce"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__is_syncing: _TypeAlias = _typing.Literal["is_syncing"]  # noqa: Y015
+    _WhichOneofArgType__is_syncing: _TypeAlias = _typing.Literal["_is_syncing", b"_is_syncing"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_syncing) -> _WhichOneofReturnType__is_syncing | None: ...
 
 Global___HeartbeatAck: _TypeAlias = HeartbeatAck  # noqa: Y015
 

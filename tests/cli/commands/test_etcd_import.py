@@ -7,17 +7,17 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from ostraka._cli.commands.operations import etcd as command
 from ostraka._cli.etcd_import import check, connection, importer
-from ostraka._core.state import base
 from ostraka._util.clock import BootClock
 from tests.cli.fakes import Runner
 
 
 @pytest.fixture
 def import_etcd(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
-    monkeypatch.setattr(base, "core_of", lambda client: SimpleNamespace(clock=BootClock()))
-    monkeypatch.setattr(connection, "Etcd", Mock())
-    monkeypatch.setattr(importer, "import_etcd", mock := AsyncMock(return_value=importer.Imported(2, 1, 7, 1_000_007)))
+    monkeypatch.setattr(command, "core_of", lambda client: SimpleNamespace(clock=BootClock()))
+    monkeypatch.setattr(command, "Etcd", Mock())
+    monkeypatch.setattr(command, "import_etcd", mock := AsyncMock(return_value=importer.Imported(2, 1, 7, 1_000_007)))
     return mock
 
 
@@ -25,7 +25,7 @@ def test_endpoints_and_credentials(ostraka: Runner, import_etcd: AsyncMock, tmp_
     (file := tmp_path / "password").write_text(" secret \n")
     outcome = ostraka("etcd", "import", "http://a,b:1", "--etcd-user=root", f"--etcd-password-file={file}", "--json")
     assert json.loads(outcome.out) == {"keys": 2, "leases": 1, "source_revision": 7, "revision": 1_000_007}
-    assert connection.Etcd.call_args.args[1:3] == (["a:2379", "b:1"], ("root", " secret "))
+    assert command.Etcd.call_args.args[1:3] == (["a:2379", "b:1"], ("root", " secret "))
 
 
 def test_a_malformed_password_file_is_named(ostraka: Runner, import_etcd: AsyncMock, tmp_path: Path) -> None:
@@ -70,7 +70,7 @@ def test_exit_codes(ostraka: Runner, import_etcd: AsyncMock, error: type[Excepti
 
 @pytest.mark.parametrize("abandoned", [False, True])
 def test_abandoning(ostraka: Runner, monkeypatch: pytest.MonkeyPatch, abandoned: bool) -> None:
-    monkeypatch.setattr(importer, "abandon_import", AsyncMock(return_value=abandoned))
+    monkeypatch.setattr(command, "abandon_import", AsyncMock(return_value=abandoned))
     assert json.loads(ostraka("etcd", "import", "--abandon", "--json").out) == {"abandoned": abandoned}
 
 
@@ -78,7 +78,7 @@ def test_abandoning(ostraka: Runner, monkeypatch: pytest.MonkeyPatch, abandoned:
 def test_checking(
     ostraka: Runner, import_etcd: AsyncMock, monkeypatch: pytest.MonkeyPatch, obstacles: list[str], code: int
 ) -> None:
-    monkeypatch.setattr(check, "check_import", AsyncMock(return_value=check.Checked(2, 1, 50, 180, True, obstacles)))
+    monkeypatch.setattr(command, "check_import", AsyncMock(return_value=check.Checked(2, 1, 50, 180, True, obstacles)))
 
     outcome = ostraka("etcd", "import", "--check", "a")
 

@@ -31,7 +31,7 @@ def file(tmp_path: Path) -> str:
 @pytest.fixture
 def restore(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     mock = AsyncMock(side_effect=lambda client, backup, cut, **options: library.Restored(cut, 2, 900, resumed=False))
-    monkeypatch.setattr(library, "restore", mock)
+    monkeypatch.setattr("ostraka._cli.commands.operations.restore.restore_backup", mock)
     return mock
 
 

@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from ostraka.testing._devcluster.launcher import Launcher
+from tests.processes import open_process
 
 TIMEOUT_S = 60
 
@@ -16,7 +17,7 @@ def test_closing_kills_a_process_and_its_children(tmp_path: Path) -> None:
     with closing(Launcher()) as launcher:
         command = ["sh", "-c", "sleep 1000 & echo $! > pid; wait"]
         process = launcher.start(command, os.environ, tmp_path / "log", cwd=tmp_path)
-        child = os.pidfd_open(int((tmp_path / "pid").read_text()))
+        child = open_process(int((tmp_path / "pid").read_text()))
     assert process.returncode == -signal.SIGKILL
     assert select.select([child], [], [], TIMEOUT_S)[0]
     os.close(child)

@@ -20,7 +20,7 @@ def readiness(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> list[bool]
     client.shards_response.header.node = "n1"
     for start in (b"", b"m"):
         client.shards_response.shards.add(start=start, leader_node="n1")
-    monkeypatch.setattr("ostraka.aio.Client", lambda *_, **__: client)
+    monkeypatch.setattr(probe, "Client", lambda *_, **__: client)
     monkeypatch.setattr(probe, "_passes_readiness_check", lambda _: responses.pop(0) if responses else True)
     return responses
 
@@ -52,7 +52,7 @@ def test_the_keys_come_from_the_option_or_else_the_environment(monkeypatch, tmp_
         def __init__(self, files, *_, probe, **__) -> None:
             self.run = lambda: probe(files.nodes[0])
 
-    monkeypatch.setattr("ostraka._cli.dev.processes.Processes", ProbeOnce)
+    monkeypatch.setattr(dev, "Processes", ProbeOnce)
     monkeypatch.setattr(dev, "is_pending", lambda _: False)
     monkeypatch.setenv("OSTRAKA_SPLIT_AT", variable)
     assert dev.run_cluster(plan(1, tmp_path, 7400), tmp_path, lambda _: [], option) is ready

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.processes import open_process
+
 SCRIPT = Path(__file__).with_name("dummy_cluster.py")
 TIMEOUT_S = 20
 
@@ -79,7 +81,7 @@ def test_a_killed_child_is_restarted(cluster: Cluster) -> None:
 @pytest.mark.deep
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_stops_the_children_and_exits_with_0(cluster: Cluster, number: signal.Signals) -> None:
-    children = [os.pidfd_open(pid) for pid in cluster.pids()]
+    children = [open_process(pid) for pid in cluster.pids()]
     os.kill(cluster.process.pid, number)
     assert cluster.end() == 0
     assert all(ended(child) for child in children)
@@ -89,7 +91,7 @@ def test_a_signal_stops_the_children_and_exits_with_0(cluster: Cluster, number: 
 
 @pytest.mark.deep
 def test_the_children_do_not_outlive_a_killed_supervisor(cluster: Cluster) -> None:
-    children = [os.pidfd_open(pid) for pid in cluster.pids()]
+    children = [open_process(pid) for pid in cluster.pids()]
     os.kill(cluster.process.pid, signal.SIGKILL)
     assert all(ended(child) for child in children)
     for child in children:
@@ -97,7 +99,7 @@ def test_the_children_do_not_outlive_a_killed_supervisor(cluster: Cluster) -> No
 
 
 def test_a_stopped_child_does_not_outlive_a_killed_supervisor(cluster: Cluster) -> None:
-    children = [os.pidfd_open(pid) for pid in cluster.pids()]
+    children = [open_process(pid) for pid in cluster.pids()]
     os.kill(cluster.pids()[0], signal.SIGSTOP)
     os.kill(cluster.process.pid, signal.SIGKILL)
     assert all(ended(child) for child in children)
@@ -107,7 +109,7 @@ def test_a_stopped_child_does_not_outlive_a_killed_supervisor(cluster: Cluster) 
 
 @pytest.mark.deep
 def test_the_watchdog_exits_with_the_supervisor(cluster: Cluster) -> None:
-    watchdog = os.pidfd_open(os.getpgid(cluster.pids()[0]))
+    watchdog = open_process(os.getpgid(cluster.pids()[0]))
     os.kill(cluster.process.pid, signal.SIGTERM)
     assert cluster.end() == 0
     assert ended(watchdog)

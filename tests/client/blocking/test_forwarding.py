@@ -7,6 +7,7 @@ wrapper around a spy. At least one call on the spy must have a parameter of that
 import inspect
 import pkgutil
 import re
+from annotationlib import Format, get_annotations
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -87,7 +88,7 @@ def recording(function, calls):
     """Return a replacement for a function that appends the arguments of each call to `calls`."""
 
     def call(*args, **kwargs):
-        bound = inspect.signature(function).bind(*args, **kwargs)
+        bound = inspect.signature(function, annotation_format=Format.STRING).bind(*args, **kwargs)
         bound.apply_defaults()
         calls.append(bound.arguments)
         calls.extend(map(fields_of, args))
@@ -142,14 +143,13 @@ def around_spy(kind, calls):
 def parameters_of(method):
     """Return the parameters of a method by name, with the keys of its `**options` as keyword parameters."""
     parameters = {}
-    for each in list(inspect.signature(method).parameters.values())[1:]:
+    for each in list(inspect.signature(method, annotation_format=Format.STRING).parameters.values())[1:]:
         if each.kind is not each.VAR_KEYWORD:
             parameters[each.name] = each
             continue
 
         declared = getattr(options, re.fullmatch(r"Unpack\[(\w+)\]", each.annotation)[1])
-        for name, annotation in declared.__annotations__.items():
-            text = getattr(annotation, "__forward_arg__", str(annotation))
+        for name, text in get_annotations(declared, format=Format.STRING).items():
             parameters[name] = inspect.Parameter(name, each.KEYWORD_ONLY, default=None, annotation=text)
     return parameters
 

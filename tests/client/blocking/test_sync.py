@@ -3,6 +3,7 @@
 import gc
 import inspect
 import weakref
+from annotationlib import Format
 from collections.abc import Iterator
 
 import pytest
@@ -47,7 +48,7 @@ def test_both_clients_have_the_same_signatures_and_docstrings(name: str) -> None
         assert isinstance(ours, property) and ours.__doc__ == theirs.__doc__
         ours, theirs = ours.fget, theirs.fget
     ours = ours.__get__(object())  # Binding removes `self`, whose type differs.
-    signature = inspect.signature(theirs.__get__(object()))
+    signature = inspect.signature(theirs.__get__(object()), annotation_format=Format.STRING)
     if name == "range":
         signature = signature.replace(return_annotation="Rows")
     if name in ("ls", "history"):
@@ -55,7 +56,7 @@ def test_both_clients_have_the_same_signatures_and_docstrings(name: str) -> None
     if name in ("transact", "transactional"):  # These take functions that are not coroutines.
         assert list(inspect.signature(ours).parameters) == list(signature.parameters)
     else:
-        assert inspect.signature(ours) == signature
+        assert inspect.signature(ours, annotation_format=Format.STRING) == signature
     expected = (inspect.getdoc(theirs) or "").replace("await ", "").replace("async with", "with")
     assert inspect.getdoc(ours) == expected.replace("async for", "for")
     assert ours.__doc__

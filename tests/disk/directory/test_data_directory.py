@@ -1,5 +1,6 @@
 """Tests of a node's data directory: its identity, its recorded state, and the directories that are rejected."""
 
+import errno
 import json
 import os
 from collections.abc import Callable
@@ -14,6 +15,7 @@ from ostraka_server.disk.directory.data_directory import (
     DirectoryRefused,
     cluster_id,
 )
+from ostraka_server.disk.directory.storage import UNREADABLE_ACCESS, FileStorage
 from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
 
 GROUPS = (0, 1)
@@ -254,3 +256,16 @@ def test_entries_of_a_volume_do_not_excuse_other_files(tmp_path: Path, file: str
     (tmp_path / file).touch()
     with pytest.raises(DirectoryInaccessible, match=f"contains {named} but no identity.json"):
         opened(tmp_path)
+
+
+def test_an_identity_that_cannot_be_examined_is_not_reported_as_missing(tmp_path: Path) -> None:
+    formatted(tmp_path)
+    (tmp_path / "identity.json").unlink()
+    (tmp_path / "identity.json").symlink_to("identity.json")  # Every access now fails, even for root.
+    with pytest.raises(DirectoryInaccessible, match=os.strerror(errno.ELOOP)):
+        opened(tmp_path)
+
+
+def test_an_access_mode_that_cannot_be_examined_is_not_taken_for_off(tmp_path: Path) -> None:
+    (tmp_path / "access.json").symlink_to("access.json")
+    assert FileStorage(tmp_path).access() == UNREADABLE_ACCESS

@@ -8,9 +8,9 @@ PARENT, CHILD = Owner("c", "n1", 2), Owner("c", "n1", 3)
 KEYS = [b"a", b"c", b"c\0", b"l\xff", b"m", b"m\0", b"z", b"\xff\xff"]
 
 
-def write(store, slot, keys, records=None, past=()):
+def write(store, slot, keys, records=None, past=(), level=HIGHEST):
     changes = {key: Row(key, b"of " + key, 2, 2, 1) for key in keys}
-    store.write(Delta(changes, past, records or {}, MachineState(slot, slot + 1, bytes(16), HIGHEST)))
+    store.write(Delta(changes, past, records or {}, MachineState(slot, slot + 1, bytes(16), level)))
 
 
 def keys_in(store):
@@ -18,9 +18,9 @@ def keys_in(store):
         return [row[0] for rows in batches for row in rows]
 
 
-def filled(factory=None, keys=KEYS):
+def filled(factory=None, keys=KEYS, level=HIGHEST):
     store = Store.open(factory or MemoryFactory(), PARENT)
-    write(store, 5, keys)
+    write(store, 5, keys, level=level)
     return store
 
 

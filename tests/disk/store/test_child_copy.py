@@ -46,7 +46,7 @@ class Split:
         self.factory = FileFactory(directory / "group-1.db")
         self.factory.thresholds = SMALL_THRESHOLDS
         self.parent = stores.enter_context(closing(Store.open(self.factory, PARENT)))
-        self.level = Level.INDEXED_STORE
+        self.level = HIGHEST
         self.compacted = 1
         for _ in range(3):
             self.flush()
@@ -253,7 +253,7 @@ def test_the_finished_copy_is_synced_after_its_last_change_and_removing_it_leave
 @pytest.mark.parametrize("rows", [0, 1])
 def test_a_parent_with_the_inline_layout_is_not_copied_in_advance(tmp_path, rows):
     factory = FileFactory(tmp_path / "group-1.db")
-    with closing(split_stores.filled(factory, split_stores.KEYS[:rows])) as parent:
+    with closing(split_stores.filled(factory, split_stores.KEYS[:rows], Level.FIRST)) as parent:
         copy = ChildCopy(factory, split_stores.PARENT, AT)
         copy.create()
         assert copy.finish(CHILD, parent.state(), is_unconfirmed=False) is None

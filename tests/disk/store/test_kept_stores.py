@@ -1,21 +1,13 @@
 """The mark of an unconfirmed copy, and the file that keeps the rows of a discarded store."""
 
-import json
-import re
 import sqlite3
-import subprocess
-import sys
 from contextlib import closing
 from pathlib import Path
 
-import pytest
-
-from ostraka._cli.formats.records import record_of
-from ostraka._cli.manual import Manual
 from ostraka_server.disk.store import FileFactory, Store
 from ostraka_server.disk.store.export import records
 from ostraka_server.disk.store.layout import Thresholds
-from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 from tests.disk.store.snapshot_transfers import RECEIVER, SENDER, transfer
 
@@ -38,26 +30,14 @@ def test_a_snapshot_is_unconfirmed_across_restarts_until_it_is_confirmed(tmp_pat
         assert not store.is_unconfirmed
 
 
-def test_a_kept_store_replaces_the_earlier_one_and_can_be_read_with_sqlite(tmp_path: Path) -> None:
+def test_a_kept_store_replaces_the_earlier_one_and_can_be_exported(tmp_path: Path) -> None:
     filled(tmp_path / "group-1.db", b"first").set_aside("kept")
     (tmp_path / "group-1.db.kept-wal").write_bytes(b"left by a reader")
     factory = filled(tmp_path / "group-1.db", b"second")
     factory.set_aside("kept")
     factory.remove()
     assert [each.name for each in tmp_path.iterdir()] == ["group-1.db.kept"]
-    with closing(sqlite3.connect(tmp_path / "group-1.db.kept")) as kept:
-        assert kept.execute("SELECT key, value FROM kv ORDER BY key").fetchall() == [(b"key", b"second")]
-
-
-@pytest.mark.deep
-def test_the_command_in_the_manual_prints_rows_that_can_be_loaded(tmp_path: Path) -> None:
-    (arguments,) = re.findall(r"python (-m .*\.kept) >", Manual().pages["storage"].text())
-    command = [sys.executable, *arguments.split()]
-    missing = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-    assert missing.returncode == 2 and "cannot read group-1.db.kept" in missing.stderr
-
-    filled(tmp_path / "group-1.db", b"\xff").set_aside("kept")
-    assert record_of(json.loads(subprocess.check_output(command, cwd=tmp_path))) == (b"key", b"\xff")
+    assert [tuple(record.values()) for record in records(tmp_path / "group-1.db.kept")] == [("key", "second", 2)]
 
 
 def test_the_export_lists_the_rows_of_the_earlier_layout(tmp_path: Path) -> None:
@@ -72,9 +52,9 @@ def test_the_export_lists_the_current_rows_of_the_indexed_layout(tmp_path: Path)
     first = {key: Row(key, value, 2, 2, 1) for key, value in values.items()}
     second = {b"deleted": None, b"replaced": Row(b"replaced", b"new", 2, 3, 2)}
     with closing(Store.open(factory, SENDER)) as store:
-        store.write(Delta(first, (), {}, MachineState(1, 2, b"digest", Level.INDEXED_STORE)))
+        store.write(Delta(first, (), {}, MachineState(1, 2, b"digest", HIGHEST)))
         past = [(*first[key], 3) for key in second]
-        store.write(Delta(second, past, {}, MachineState(2, 3, b"digest", Level.INDEXED_STORE)))
+        store.write(Delta(second, past, {}, MachineState(2, 3, b"digest", HIGHEST)))
     rows = [tuple(record.values()) for record in records(tmp_path / "group-1.db")]
     assert rows == [("empty", "", 2), ("long", with_tail, 2), ("replaced", "new", 3)]
 

@@ -200,6 +200,8 @@ def test_rows_ended_by_one_revision_stay_in_one_run_beyond_its_limit(monkeypatch
 def test_large_runs_are_not_rewritten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(past, "MERGED_BYTES_MAX", 1000)
     store = Store.open(MemoryFactory(), OWNER)
+    # A run would have only references to values above these sizes.
+    store._factory.thresholds = store._factory.thresholds._replace(copied_bytes=2000, short_lived_bytes=2000)
     for slot, size in enumerate((100, 100, 900, 100, 2000, 100), 1):
         row = PastRow(b"key", bytes(size), 2, 2 * slot, 1, 0, 2 * slot + 1)
         store.write(Delta({}, [row], {}, MachineState(slot, 2 * slot + 1, bytes(16), HIGHEST)))

@@ -11,7 +11,7 @@ import pytest
 
 from ostraka_server.disk.store import FileFactory, Owner, Store, complete, copy_for_child, take
 from ostraka_server.disk.store.factory import PAGE_BYTES
-from ostraka_server.levels import HIGHEST
+from ostraka_server.levels import Level
 from ostraka_server.values import Delta, MachineState, Row
 from tests.past_rows import PastRow
 from tests.upgrade.releases import PREVIOUS, wheel
@@ -25,6 +25,7 @@ from pathlib import Path
 
 from ostraka_server.disk import store as package
 from ostraka_server.disk.store import FileFactory, Owner, Store, complete, take
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 
 assert ".whl" in package.__file__
@@ -34,7 +35,7 @@ new, old = Owner("c", "new", 1), Owner("c", "old", 1)
 
 def write(store, slot, values):
     rows = {key: Row(key, value, 4, 4, 1) for key, value in values.items()}
-    store.write(Delta(rows, (), {}, MachineState(slot, 4, bytes(16))))
+    store.write(Delta(rows, (), {}, MachineState(slot, 4, bytes(16), HIGHEST)))
 
 def check_and_write(factory, owner):
     store = Store.open(factory, owner)
@@ -72,10 +73,10 @@ def check_and_empty(factory: FileFactory, owner: Owner) -> None:
     """Check that the store holds `KEYS`, and that it returns their space when they are deleted."""
     with closing(Store.open(factory, owner)) as store:
         assert [store.get(key)[1] for key in KEYS] == [key * 250 for key in KEYS]
-        store.write(Delta(dict.fromkeys(KEYS), (), {}, MachineState(9, 9, bytes(16), HIGHEST)))
-        while store.reclaim(9, 128) or store.trim(256):
+        store.write(Delta(dict.fromkeys(KEYS), (), {}, MachineState(9, 9, bytes(16), store.level)))
+        while store.reclaim(9, 128) or store.sweep(9, b"", b"", 128) or store.trim(256):
             pass
-        assert factory.size < 100_000
+        assert factory.size <= 15 * PAGE_BYTES, "only the pages of an empty store may remain"
 
 
 @pytest.mark.deep
@@ -86,7 +87,9 @@ def test_stores_and_snapshots_pass_in_both_directions(released_page_bytes: int, 
     with closing(Store.open(new, NEW)) as store:
         past = [PastRow(key, key * 32, 2, 2, 1, 0, 3) for key in KEYS]
         store.write(
-            Delta({key: Row(key, key * 250, 2, 3, 2) for key in KEYS}, past, {}, MachineState(1, 3, bytes(16), HIGHEST))
+            Delta(
+                {key: Row(key, key * 250, 2, 3, 2) for key in KEYS}, past, {}, MachineState(1, 3, bytes(16), PREVIOUS)
+            )
         )
         assert not store.trim(256)
         digest = take(new).digest
@@ -119,7 +122,9 @@ def test_the_documented_conversion_gives_an_existing_store_the_new_page_size(tmp
     factory = FileFactory(tmp_path / "old.db", page_bytes=4096)
     with closing(Store.open(factory, OLD)) as store:
         store.write(
-            Delta({key: Row(key, key * 250, 2, 2, 1) for key in KEYS}, (), {}, MachineState(1, 2, bytes(16), HIGHEST))
+            Delta(
+                {key: Row(key, key * 250, 2, 2, 1) for key in KEYS}, (), {}, MachineState(1, 2, bytes(16), Level.FIRST)
+            )
         )
     before = factory.size
     with closing(sqlite3.connect(factory.name)) as connection:

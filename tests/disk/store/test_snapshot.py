@@ -258,6 +258,7 @@ def test_a_store_can_be_replaced_while_it_is_pinned(tmp_path):
     write(mine, 6, b=b"after")
     with pytest.raises(StoreError, match="was replaced"):
         verify_snapshot(receiver, take(receiver, pinned))
+    pinned.remove()
     assert (tmp_path / "receiver.db-wal").exists()
     mine.close()
     mine = Store.open(receiver, RECEIVER)

@@ -147,6 +147,8 @@ def test_space_of_deleted_foreign_rows_is_returned_to_the_disk(tmp_path: Path):
     store = filled(factory, [b"a", *(b"z%04d" % number + bytes(400) for number in range(2000))])
     before = factory.size
     delete_all_outside(store, b"", b"m", rows_max=500)
+    while store.sweep(0, b"", b"m", 500):
+        pass
     while store.trim(256):
         pass
     assert factory.size < before / 10

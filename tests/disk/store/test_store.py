@@ -11,7 +11,7 @@ import pytest
 from ostraka_server.disk.store import ConnectionFactory, FileFactory, MemoryFactory, Owner, Store, StoreError
 from ostraka_server.disk.store import factory as factory_module
 from ostraka_server.disk.store.statements import ROWS_MAX
-from ostraka_server.levels import HIGHEST
+from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.values import Delta, KeyFilter, MachineState, Row
 
 OWNER = Owner(cluster="18446744073709551615", node="n1", group=1)
@@ -80,11 +80,15 @@ def format_of(store: Store) -> str:
 
 
 def test_the_format_is_the_feature_level_of_the_state(store: Store) -> None:
-    store.write(delta(5))
+    change = delta(5)
+    store.write(change._replace(state=change.state._replace(level=Level.FIRST)))
     assert (store.level, format_of(store)) == (4, "4")
-    change = delta(6)
-    store.write(change._replace(state=change.state._replace(level=9)))
-    assert (store.level, format_of(store), store.state()) == (9, "9", MachineState(6, 7, DIGEST, 9))
+    store.write(delta(6))
+    assert (store.level, format_of(store), store.state()) == (
+        HIGHEST,
+        f"{HIGHEST}",
+        MachineState(6, 7, DIGEST, HIGHEST),
+    )
 
 
 def test_crash_before_the_format_is_written_keeps_the_old_state(store: Store) -> None:

@@ -21,7 +21,7 @@ from ostraka_server.commands.results import (
     Result,
     TxnResult,
 )
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, lock_status
 from ostraka_server.machine.lease import lessor
 from ostraka_server.machine.lease.locks import PAST_MAX
@@ -64,7 +64,7 @@ class Modelled(RuleBasedStateMachine):
 
     @initialize()
     def begin(self) -> None:
-        self.base, self.model, self.log = DictBase(), Model(), [entry(level=Level.LEASES, wall_ms=1_800_000_000_000)]
+        self.base, self.model, self.log = DictBase(), Model(), [entry(wall_ms=1_800_000_000_000)]
         self.machine = Machine(self.base, self.base.state)
         apply(self.machine, self.log[0])
         self.tokens: dict[tuple[bytes, int], int] = {}
@@ -229,10 +229,10 @@ def test_leases_that_expire_together_end_over_several_entries(monkeypatch: pytes
     assert left == [3, 1, 0, 0]
 
 
-def test_lease_is_limited_to_the_keys_that_one_delete_can_remove(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_first_leases_are_limited_to_the_bytes_that_one_delete_can_remove(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = at_level(Level.LEASES, leased(b"1", 1, 100))
     monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * next(machine.lessor.leases.after(0)).size)
-    results = [apply(machine, entry(leased(key, 1)))[0] for key in (b"2", b"3")]
+    results = [apply(machine, entry(leased(key, 1), level=Level.LEASES))[0] for key in (b"2", b"3")]
     assert [_comparable(result) for result in results] == ["put", common_pb2.TOO_LARGE]
 
 
@@ -310,8 +310,8 @@ def transaction(*puts: Command) -> Command:
     return Command(txn=TxnRequest(then=[Operation(leased_put=each.leased_put) for each in puts]))
 
 
-def test_leased_puts_of_a_transaction_are_atomic(monkeypatch: pytest.MonkeyPatch) -> None:
-    machine = at_level(Level.LEASES, *(leased(b"%d" % lease, lease, 100) for lease in (1, 2)))
+def test_leased_puts_of_a_transaction_are_atomic() -> None:
+    machine = at_level(HIGHEST, *(leased(b"%d" % lease, lease, 100) for lease in (1, 2)))
     leases, revision = machine.lessor.leases, machine.revision
     (rejected,) = apply(machine, entry(transaction(leased(b"k", 1), leased(b"l", 9))))
     assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.NO_SUCH_LEASE
@@ -319,8 +319,13 @@ def test_leased_puts_of_a_transaction_are_atomic(monkeypatch: pytest.MonkeyPatch
     (done,) = apply(machine, entry(transaction(leased(b"k", 1), leased(b"l", 2))))
     assert isinstance(done, TxnResult) and done.succeeded
     assert leases.attached == {b"1": 1, b"2": 2, b"k": 1, b"l": 2}
+
+
+def test_the_puts_of_a_transaction_count_together_for_the_bytes_of_the_first_leases(monkeypatch) -> None:
+    machine = at_level(Level.LEASES, leased(b"1", 1, 100), leased(b"k", 1))
+    leases = machine.lessor.leases
     monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * next(iter(leases.after(0))).size - 1)
-    (rejected,) = apply(machine, entry(transaction(leased(b"m", 1), leased(b"n", 1))))
+    (rejected,) = apply(machine, entry(transaction(leased(b"m", 1), leased(b"n", 1)), level=Level.LEASES))
     assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.TOO_LARGE, "each put would fit alone"
 
 

@@ -186,7 +186,8 @@ def test_compacted_versions_are_not_flushed() -> None:
     apply(machine, entry(compact(5)))
     delta = machine.begin_flush()
     assert delta is not None
-    assert [past[1] for past in delta.past] == [b"5", b"6"]
+    # The version that ended at the compaction revision stays, because a watch may begin with that revision's changes.
+    assert [past[1] for past in delta.past] == [b"4", b"5", b"6"]
 
 
 def test_old_versions_are_ordered_by_their_end_revision() -> None:
@@ -235,4 +236,4 @@ def test_history_that_is_readable_after_a_restart_is_not_reclaimed() -> None:
     assert row is not None and row.value == b"old"
     base.write(delta)
     machine.end_flush()
-    assert machine.reclaimable_revision == Machine(base, base.state).reclaimable_revision == 3
+    assert machine.reclaimable_revision == Machine(base, base.state).reclaimable_revision == 2

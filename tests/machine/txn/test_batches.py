@@ -7,7 +7,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare
 from ostraka_server.commands.results import AnswerLost, Rejected
 from ostraka_server.config import Limits
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine.txn.participant import BATCH_RESPONSE_BYTES_MAX
 from tests.machine.commands import delete, entry, get, numbered, put, register, scan, txn, validate
 from tests.upgrade.replay import empty_machine
@@ -21,7 +21,7 @@ def create(key):
     return txn(Compare(key=key, version=0), then=[put(key, b"1")], otherwise=[get(key)])
 
 
-def apply(machine, *commands, level=Level.TXN_BATCHES):
+def apply(machine, *commands, level=HIGHEST):
     """Apply an entry and return the result of its last command."""
     return machine.apply(machine.applied_slot + 1, entry(*commands, level=level))[-1]
 
@@ -29,7 +29,7 @@ def apply(machine, *commands, level=Level.TXN_BATCHES):
 def test_a_batch_has_the_results_of_its_transactions_in_order():
     members = [create(b"a"), create(b"a"), txn(then=[delete(b"a", prev_kv=True), put(b"b")]), txn(), create(b"a")]
     alone, together = empty_machine(), empty_machine()
-    expected = alone.apply(1, entry(*members, level=Level.TXN_BATCHES))
+    expected = alone.apply(1, entry(*members))
     assert apply(together, txns(*members)).results == expected
     assert [each.revision for each in expected] == [2, 2, 3, 3, 4]
     assert together.digest == alone.digest

@@ -7,6 +7,7 @@ import pytest
 
 from ostraka_server import runner
 from ostraka_server.disk.store import DamagedStore
+from ostraka_server.levels import HIGHEST
 from ostraka_server.shard import budgets
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.values import Ballot, Delta, Entry
@@ -38,8 +39,9 @@ class CountingBase(DictBase):
 class FlushedGroup:
     """A state machine with its running flusher."""
 
-    def __init__(self, clock: VirtualClock, unflushed_max: int = 1000) -> None:
+    def __init__(self, clock: VirtualClock, unflushed_max: int = 1000, level: int = HIGHEST) -> None:
         self.base, self.runner = CountingBase(), SlowRunner()
+        self.base.state = self.base.state._replace(level=level)
         self.group = new_group(base=self.base, unflushed_max=unflushed_max)
         self.flusher = Flusher(self.group.applier, self.base, self.runner, clock, INTERVAL_S, URGENT)
         self.task = asyncio.create_task(self.flusher.run())
@@ -103,12 +105,12 @@ async def test_many_bytes_are_flushed_immediately(clock: VirtualClock) -> None:
 @virtual_time
 async def test_raised_feature_level_is_flushed_immediately(clock: VirtualClock) -> None:
     """Releases that do not support the level must reject the store."""
-    rig = FlushedGroup(clock)
+    rig = FlushedGroup(clock, level=HIGHEST - 1)
     machine = rig.group.machine
-    machine.apply(1, entry(level=9))
+    machine.apply(1, entry())
     rig.flusher.on_applied()
     await turns(20)
-    assert (rig.base.written, rig.base.level) == ([1], 9)
+    assert (rig.base.written, rig.base.level) == ([1], HIGHEST)
     rig.apply(1)
     await turns(20)
     assert rig.base.written == [1]

@@ -244,7 +244,7 @@ async def test_only_the_last_chunk_waits_for_the_verification_however_long_it_ta
 @virtual_time
 async def test_the_last_chunk_of_a_damaged_store_is_never_sent(clock, verifier):
     source = Source(clock, InlineRunner(), verifier=verifier)
-    source.store._writer.execute("UPDATE kv SET value = x'00'")
+    source.store._writer.execute("UPDATE version SET value = x'00'")
     last = await request_all_chunks(source)
 
     await finish_verification(verifier)

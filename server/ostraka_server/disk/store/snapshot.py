@@ -300,11 +300,11 @@ class MemoryImage:
         return connection
 
     def close(self, connection: sqlite3.Connection) -> None:
-        # An interrupted copy can leave an empty database, which SQLite cannot serialize.
-        connection.set_progress_handler(None, 0)
-        (pages,) = connection.execute("PRAGMA page_count").fetchone()
-        self._data = bytearray(connection.serialize() if pages else b"")
-        connection.close()
+        with closing(connection):
+            # An interrupted copy can leave an empty database, which SQLite cannot serialize.
+            connection.set_progress_handler(None, 0)
+            (pages,) = connection.execute("PRAGMA page_count").fetchone()
+            self._data = bytearray(connection.serialize() if pages else b"")
 
     def applied_slot(self) -> int:
         with closing(self.open()) as connection:
