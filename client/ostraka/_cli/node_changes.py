@@ -51,11 +51,14 @@ class _Wording(NamedTuple):
     option: str
 
 
+type Request = Callable[[Client, bool], Awaitable[ChangeResponse]]
+
+
 @dataclass(frozen=True, slots=True)
 class Change:
     """A request for a change of the nodes or the placement, and the words with which the command reports it."""
 
-    request: Callable[[Client, bool], Awaitable[ChangeResponse]]
+    request: Request
     """Sends the request without waiting. The second argument makes it a dry run."""
     goal: str
     """What the request does, such as "replace n2 with n4"."""

@@ -180,10 +180,13 @@ def check_selection(key: str | None, range_end: str | None, prefix: str | None) 
         raise click.UsageError("specify exactly one of: KEY, KEY with --range-end, or --prefix")
 
 
+type Revision = int | Position
+
+
 class ReadOptions(TypedDict):
     """The command-line options that select a read's revision and consistency, as keyword arguments for the SDK."""
 
-    revision: int | Position | None
+    revision: Revision | None
     at: datetime | None
     serializable: bool
     max_staleness: float | None

@@ -40,8 +40,11 @@ class Failure(click.ClickException):
 
 
 def sdk_client(endpoints: list[str], timeout: float, **options: Any) -> Client:
-    """Create an SDK client. The import is deferred because importing gRPC takes longer than most commands."""
+    """Create an SDK client. Unlike the class itself, this function can be named without importing the SDK."""
     return Client(endpoints, timeout=timeout, **options)
+
+
+type Connect = Callable[..., Client]
 
 
 @dataclass
@@ -53,7 +56,7 @@ class Session:
     json: bool = False
     tls: dict[str, Path] = field(default_factory=dict)
     """The client options `ca`, `cert` and `key`, if they were given."""
-    connect: Callable[..., Client] = sdk_client
+    connect: Connect = sdk_client
     token_file: Path | None = None
     """The value of --token-file, which overrides the environment."""
 
