@@ -521,10 +521,15 @@ class FencedRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     FENCES_FIELD_NUMBER: _builtins.int
+    ANCHORS_AT_WRITE_FIELD_NUMBER: _builtins.int
     PUT_FIELD_NUMBER: _builtins.int
     DELETE_FIELD_NUMBER: _builtins.int
     TXN_FIELD_NUMBER: _builtins.int
     LEASED_PUT_FIELD_NUMBER: _builtins.int
+    anchors_at_write: _builtins.bool
+    """If set, the shard of the write's own lowest key decides the request and keeps its session, whatever the names of the
+    locks. Writers of one key then do not take turns if their locks are in an earlier shard. It needs feature level 18.
+    """
     @_builtins.property
     def fences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fence]:
         """1 to 16 fences. All must hold at the moment when the write is applied, or the request fails with FENCED."""
@@ -541,6 +546,7 @@ class FencedRequest(_message.Message):
         self,
         *,
         fences: _abc.Iterable[Global___Fence] | None = ...,
+        anchors_at_write: _builtins.bool = ...,
         put: _kv_pb2.PutRequest | None = ...,
         delete: _kv_pb2.DeleteRequest | None = ...,
         txn: _kv_pb2.TxnRequest | None = ...,
@@ -548,7 +554,7 @@ class FencedRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "leased_put", b"leased_put", "put", b"put", "request", b"request", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "fences", b"fences", "leased_put", b"leased_put", "put", b"put", "request", b"request", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["anchors_at_write", b"anchors_at_write", "delete", b"delete", "fences", b"fences", "leased_put", b"leased_put", "put", b"put", "request", b"request", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["put", "delete", "txn", "leased_put"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015

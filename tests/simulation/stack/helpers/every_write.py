@@ -59,6 +59,7 @@ def _key_writes(fences: list[Fields]) -> Iterator[Fields]:
     for field in FencedRequest.DESCRIPTOR.oneofs_by_name["request"].fields:
         for fence in fences:
             yield {"fenced": {"fences": [fence], field.name: _operations(b"z1")[field.name]}}
+        yield {"fenced": {"fences": fences, "anchors_at_write": True, field.name: _operations(b"z1")[field.name]}}
 
 
 def _lease_writes(fence: Fields) -> Iterator[Fields]:
