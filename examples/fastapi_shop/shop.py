@@ -37,6 +37,11 @@ async def unavailable(request: Request, error: Exception):
     return JSONResponse({"detail": "try again"}, status_code=503)
 
 
+@app.exception_handler(ostraka.Aborted)
+async def contended(request: Request, error: Exception):
+    return JSONResponse({"detail": "a concurrent request has interfered"}, status_code=409)
+
+
 @client.transactional
 async def place(tx: ostraka.aio.Transaction, name: str, order: Order) -> None:
     if await orders.within(tx).get(name) is None:

@@ -8,6 +8,7 @@ import shop
 from fastapi.testclient import TestClient
 
 from ostraka.testing import run_jobs
+from ostraka.txn import exists
 
 TEA = {"item": "tea", "quantity": 2}
 
@@ -23,6 +24,12 @@ def test_a_repeated_order_is_shipped_once(web, ostraka_client):
     assert [web.put("/orders/17", json=TEA).status_code for _ in range(2)] == [200, 200]
     assert asyncio.run(run_jobs(shop.shipments, shop.ship)) == 1
     assert ostraka_client.get("shipped/tea").text == "2"
+
+
+def test_an_order_that_does_not_commit_is_not_confirmed(web, ostraka_client, monkeypatch):
+    monkeypatch.setattr(shop.shipments, "enqueue", lambda tx, order: tx.require(exists("no such key")))
+    assert web.put("/orders/19", json=TEA).status_code == 409
+    assert ostraka_client.get("orders/19") is None
 
 
 def test_the_configuration_limits_the_quantity(web):

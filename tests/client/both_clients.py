@@ -34,6 +34,13 @@ async def done(result):
     return await result if inspect.isawaitable(result) else result
 
 
+def without_loop(coroutine):
+    """Run a coroutine that makes only blocking calls."""
+    with pytest.raises(StopIteration) as stop:
+        coroutine.send(None)
+    return stop.value.value
+
+
 async def listed(items):
     return [item async for item in items] if hasattr(items, "__aiter__") else list(items)
 

@@ -7,53 +7,17 @@ from functools import wraps
 
 import pytest
 
-from ostraka import Aborted, Client, Fenced, LockNotOwnedError, OutOfBounds, aio
+from ostraka import Aborted, Client, Fenced, LockNotOwnedError, OutOfBounds
 from ostraka._util.clock import BootClock
 from ostraka.txn import Get, Put, Txn, held
-from tests.client.both_clients import done, each_client, entered, listed, run_with
+from tests.client.both_clients import done, each_client, entered, run_with
+from tests.client.writes import WRITES, snapshot, take_away, transact
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport, contents, over_shards
 
 SPLIT = b"m"
 """The locks are in the first shard, and the keys in the second."""
 
-
-def transact(client, body, **options):
-    """Run a transaction function that only buffers writes."""
-
-    async def awaited(tx):
-        body(tx)
-
-    return client.transact(awaited if isinstance(client, aio.Client) else body, **options)
-
-
-def decorated(client, body, **options):
-    async def awaited(tx):
-        body(tx)
-
-    return client.transactional(**options)(awaited if isinstance(client, aio.Client) else body)
-
-
-WRITES = {
-    "put": lambda client, **options: client.put("x", "2", **options),
-    "put with a ttl": lambda client, **options: client.put("x", "2", ttl=60, **options),
-    "conditional put": lambda client, **options: client.put("x", "2", if_value="1", **options),
-    "put_many": lambda client, **options: client.put_many({"x": "2", "y": "2"}, **options),
-    "delete": lambda client, **options: client.delete("x", **options),
-    "delete in pages": lambda client, **options: client.delete(prefix="x", atomic=False, **options),
-    "delete_many": lambda client, **options: client.delete_many(["x", "x", "y"], **options),
-    "increment": lambda client, **options: client.increment("x", **options),
-    "expire": lambda client, **options: client.expire("x", 60, **options),
-    "txn": lambda client, **options: client.txn(then=[Put("x", "2")], **options),
-    "transact": lambda client, **options: transact(client, lambda tx: tx.put("x", "2"), **options),
-    "transactional": lambda client, **options: decorated(client, lambda tx: tx.put("x", "2"), **options)(),
-    "typed increment": lambda client, **options: client.typed(int).increment("x", **options),
-    "enqueue": lambda client, **options: transact(client, lambda tx: tx.enqueue("jobs", "job"), **options),
-    "typed put": lambda client, **options: client.typed(int).put("x", 2, **options),
-    "typed update": lambda client, **options: client.typed(int).update("x", lambda old: old + 1, **options),
-    "queue.put": lambda client, **options: client.queue("jobs").put("job", **options),
-    "queue.put_many": lambda client, **options: client.queue("jobs").put_many(["job"], **options),
-}
 
 CURRENT_READS = [
     lambda client: client.get("x"),
@@ -66,17 +30,6 @@ CURRENT_READS = [
     lambda client: client.txn(then=[Get("x")]),
     lambda client: client.typed(int).get("x"),
 ]
-
-
-async def snapshot(client):
-    """Return the keys, except the counter of the job ids, which a rejected put may raise."""
-    return [row for row in await listed(client.range()) if not row.key.endswith(b"/counter")]
-
-
-async def take_away(client, lock):
-    """End a lock in the cluster, without its holder noticing."""
-    name, _ = lock.fence
-    assert await done(client.lock(name).release_by_force())
 
 
 LOCKS = {

@@ -74,6 +74,11 @@ def check_outside(client: object, call: str) -> None:
         )
 
 
+def is_inside(transaction: weakref.ref[Any]) -> bool:
+    """Return whether this thread or task has entered a transaction, or has inherited it."""
+    return transaction in _enclosing.get()
+
+
 def _open() -> list[Transaction]:
     """Return each enclosing transaction whose commit has not begun, of any client."""
     return [transaction for transaction in _active() if transaction._state is TransactionState.OPEN]

@@ -2,11 +2,13 @@
 
 import inspect
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
 from ostraka._aio.queue.typed_jobs import BaseTypedJob
-from ostraka._aio.transactional import check_not_generator, is_interruption
+from ostraka._aio.transactional import bound_arguments, check_not_generator, is_interruption
 from ostraka._aio.transactions.attempts import Attempts
 from ostraka._blocking.generated.transactions import TransactionMethods
 from ostraka._blocking.loop_thread import Portal
@@ -92,6 +94,12 @@ class Transaction(TransactionMethods):
     def _ack_at_commit(self, job: Job | BaseTypedJob[Any, Job]) -> None:
         self._inner._ack_at_commit((job if isinstance(job, Job) else job.raw)._inner)
 
+    def _savepoint(self) -> AbstractContextManager[None]:
+        return self._inner._savepoint()
+
+    def _hold_jobs_among(self, arguments: Iterable[object]) -> None:
+        self._inner._hold_jobs_among(arguments, Job)
+
     def __enter__(self) -> Self:
         self._inner._enter()
         return self
@@ -112,6 +120,8 @@ def transact[Result](portal: Portal, attempts: Attempts, function: Callable[[Tra
     try:
         while True:
             transaction = Transaction(portal, attempts.transaction())
+            if isinstance(function, partial):
+                transaction._hold_jobs_among(bound_arguments(function))
             try:
                 result = function(transaction)
             except BaseException as error:

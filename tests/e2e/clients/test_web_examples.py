@@ -77,7 +77,7 @@ def command(installed, cluster, tmp_path):
 def test_the_tests_of_the_examples_pass_and_leave_the_environments_cluster_alone(command, cluster):
     client = cluster.client(timeout=60)
     before = client.position()
-    assert "\n4 passed in" in output(*command("fastapi", "pytest -q"))
+    assert "\n5 passed in" in output(*command("fastapi", "pytest -q"))
     django = run(*command("django", "python -m django test --settings settings"))
     assert django.returncode == 0 and "Ran 4 tests" in django.stderr, django.stderr
     assert client.position() == before

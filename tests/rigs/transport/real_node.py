@@ -69,11 +69,16 @@ class _HostedQueues:
 class NodeTransport:
     """An `ostraka._transport.Transport` to a cluster of one real node, whose shards can be split."""
 
-    def __init__(self, clock: Clock, *, has_timers: bool = True) -> None:
-        """Without `has_timers`, a test may use the node outside an event loop, but reservations never expire."""
+    def __init__(self, clock: Clock, *, has_timers: bool = True, cluster: int = 0, level: int = HIGHEST) -> None:
+        """Without `has_timers`, a test may use the node outside an event loop, but reservations never expire.
+
+        With a `cluster` id, several clients can recognize that they use the same cluster.
+        """
+        self._cluster = cluster
+        self._level = level
         self._calls = {}
         """The gateway's calls that have no reply yet, by stream and call ID."""
-        self.node = SteppedNode(clock, has_timers=has_timers)
+        self.node = SteppedNode(clock, level=level, has_timers=has_timers)
         self.layouts_asked = 0
         self.random = Random(77)
         self._clock = clock
@@ -125,9 +130,10 @@ class NodeTransport:
     def _shards(self) -> cluster_pb2.ShardsResponse:
         layout = self.node.local.table.layout
         response = cluster_pb2.ShardsResponse(layout=layout.number)
+        response.header.cluster = self._cluster
         for shard in layout.shards:
             listed = response.shards.add(shard=shard.shard, start=shard.start, end=shard.end, leader_address=ADDRESS)
-            listed.feature_level = HIGHEST
+            listed.feature_level = self._level
         return response
 
     async def close(self) -> None:

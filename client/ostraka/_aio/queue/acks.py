@@ -13,9 +13,10 @@ no longer acknowledges that job automatically, because such an acknowledgement w
 """
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
 from ostraka._aio.queue.moves import UNUSED, Ending
 from ostraka._protocol.values import TxnResult
@@ -27,6 +28,13 @@ if TYPE_CHECKING:
     from ostraka._aio.queue.job import Job
 
 NOT_COMMITTED: Final = "the transaction that acknowledges the job did not commit, or its outcome is unknown"
+
+
+class _Savepoints(Protocol):
+    """The members of the transaction's `Savepoints` that an acknowledgement uses."""
+
+    def check_caller(self) -> None: ...
+    def on_failure(self, undo: Callable[[], object]) -> None: ...
 
 
 class _History:
@@ -67,6 +75,10 @@ class Acks:
         self._taken: dict[Job, asyncio.AbstractEventLoop] = {}
         """The tied jobs that this run has taken itself, each with its event loop."""
         self._history = _History()
+        self.savepoints: _Savepoints | None = None
+        """The savepoints of the run, once it has called an inner function."""
+        self._added: dict[object, tuple[Job, Sequence[Operation[Any]]]] = {}
+        """The arguments of each call of `add` that has not been undone."""
 
     def accepts(self, job: Job) -> bool:
         """Return whether a call of `Job.ack` becomes part of the commit, if that has not begun."""
@@ -80,12 +92,25 @@ class Acks:
 
     def add(self, job: Job, operations: Sequence[Operation[Any]] = ()) -> TxnResult:
         """Make the commit acknowledge a job, and return a placeholder for the result. Raises JobLost, RuntimeError."""
+        if self.savepoints is not None:
+            self.savepoints.check_caller()
+        call = object()
+        self._added[call] = job, operations
         self.jobs.setdefault(job, []).extend(operations)
         job._check_can_ack()  # This comes second, so that the commit fails too if the caller catches the error.
 
+        if self.savepoints is not None:
+            self.savepoints.on_failure(partial(self._undo, call))
         self._tie_to_commit(job)
         results = _NoResultsYet() if operations else ()
         return TxnResult(revision=0, succeeded=True, results=results, _done=tuple(operations))
+
+    def _undo(self, call: object) -> None:
+        """Discard a call of `add`. Its job stays tied, because the writes that it stood for are discarded too."""
+        del self._added[call]
+        self.jobs = {}
+        for job, operations in self._added.values():
+            self.jobs.setdefault(job, []).extend(operations)
 
     def keep(self, job: Job) -> None:
         """Leave a job to the next run. If there is none, it is treated like a job whose commit has failed."""

@@ -4,7 +4,7 @@ from abc import abstractmethod
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from ostraka._aio.locks.fencing import LockHold
+from ostraka._aio.locks.blocks import LockHold
 from ostraka._aio.locks.lock import BaseLock, Grant, discard_holds
 from ostraka._aio.recipes.backlog import LONG_LINE, Backlog, LineIsSplit
 from ostraka._aio.recipes.line import Contention, Line, Place

@@ -2,11 +2,12 @@
 
 import inspect
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from ostraka._aio.enclosing import TransactionState
 from ostraka._aio.queue import ack_requests
-from ostraka._aio.transactional import check_not_generator, is_interruption
+from ostraka._aio.transactional import bound_arguments, check_not_generator, is_interruption
 from ostraka._aio.transactions.transaction import Transaction, TransactionClient
 from ostraka._core.calls.retry_queue import RetryQueue
 from ostraka._protocol.codec import FenceOption, reusable_fence
@@ -43,6 +44,8 @@ class Attempts:
         try:
             while True:
                 transaction = self.transaction()
+                if isinstance(function, partial):
+                    transaction._hold_jobs_among(bound_arguments(function))
                 try:
                     result = await _awaitable(function(transaction))
                 except BaseException as error:

@@ -14,7 +14,7 @@ cannot conflict. Combining keeps the strictest bound on each side, as the increm
 
 import math
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from operator import index
 from typing import Any, Final
@@ -111,6 +111,22 @@ class WriteBuffer:
         for written in overwritten:
             del self._by_key[written]
 
+    def undo_of(self, key: bytes, range_end: bytes) -> Callable[[], None]:
+        """Return a function that undoes the next write to a key or range, once the later ones there are undone."""
+        keys = [each for each in self._by_key if _within(each, key, range_end)] if range_end else [key]
+        writes = {each: self._by_key[each] for each in keys if each in self._by_key}
+        bounds = dict(self._bounds.get(key, {}))
+
+        def undo() -> None:
+            if range_end:
+                self._deleted_ranges.remove((key, range_end))
+            else:
+                self._by_key.pop(key, None)
+                self._bounds[key] = bounds
+            self._by_key.update(writes)
+
+        return undo
+
     def written(self) -> list[tuple[bytes, bytes]]:
         """Return the keys and ranges that are written, each as its start and its range end, which is b"" for a key."""
         return [*((key, b"") for key in self._by_key), *self._deleted_ranges]
@@ -137,8 +153,8 @@ class WriteBuffer:
 
     def deletes_max(self, start: bytes, range_end: bytes) -> float:
         """Return an upper bound, which may be infinite, on the number of keys that are deleted in a range."""
-        # An overlapping deleted range can have any number of keys. Ranges overlap if either starts within the other.
-        if any(_within(key, start, range_end) or _within(start, key, end) for key, end in self._deleted_ranges):
+        # An overlapping deleted range can have any number of keys.
+        if any(overlap(deleted, (start, range_end)) for deleted in self._deleted_ranges):
             return math.inf
         return sum(write is None and _within(key, start, range_end) for key, write in self._by_key.items())
 
@@ -187,6 +203,11 @@ class WriteBuffer:
                     start = next_key(key)
             if range_end == END_OF_KEYS or start < range_end:
                 yield _DeleteRange(start, range_end)
+
+
+def overlap(first: tuple[bytes, bytes], second: tuple[bytes, bytes]) -> bool:
+    """Return whether two spans, each a start and a range end or b"", have a key in common."""
+    return first[0] == second[0] or _within(first[0], *second) or _within(second[0], *first)
 
 
 def _within(key: bytes, start: bytes, range_end: bytes) -> bool:

@@ -88,7 +88,8 @@ class Writer:
     async def write(self, command: Command, key: bytes, timeout: float, keys: Sequence[bytes] = ()) -> Reply:
         """Add a sequence number to a write, execute it, and return its successful reply.
 
-        `key` selects the shard. For a batch, `keys` lists all its keys. Raises OstrakaError within `timeout` seconds.
+        `key` selects the shard. If the write counts for further keys of that shard, as a batch does, `keys` lists all
+        of them. Raises OstrakaError within `timeout` seconds.
         """
         sessions = self._sessions
         deadline = self._clock.now() + timeout

@@ -100,7 +100,7 @@ class Core:
         self.writer = Writer(caller, clock, self.ids)
         self.batcher = Batcher(caller, self.writer, clock, self.timeout)
         self.leasing = Leasing(caller, self.batcher, clock, self.ids, self.timeout)
-        self.watching = Watching(caller, clock, partial(_credential_of, options.transport))
+        self.watching = Watching(caller, clock, partial(credential_of, options.transport))
         self.watching.is_redirected = options.is_redirected
         self.reserver = Reserver(caller, clock, self.ids, self.timeout)
         self.writer.on_resend = self.reserver.count_resent_write
@@ -317,7 +317,7 @@ def _grpc_of(transport: object) -> GrpcTransport | None:
     return inner if isinstance(inner, GrpcTransport) else None
 
 
-def _credential_of(transport: Transport) -> object:
+def credential_of(transport: Transport) -> object:
     """Return the token and the client certificate with which a transport would connect now."""
     _, source = without_token(transport)
     token = None if source is None else source.current()
