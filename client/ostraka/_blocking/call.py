@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from ostraka._aio.locks.blocks import by_generator, in_running_generators
 from ostraka._blocking.waiting import current_caller, new_lock, new_signal
 from ostraka._core.calls.direct import DirectCall
 from ostraka._core.leases.owners import calling_thread
+from ostraka._core.scopes import generator_blocks
 
 
 class BlockingCall[Result]:
@@ -23,6 +25,8 @@ class BlockingCall[Result]:
         self._on_end = on_end
         self._coroutine = coroutine
         self._caller = current_caller()
+        self._generator_blocks = in_running_generators() if by_generator else None
+        """The blocks of locks that only the caller's stack reveals, which the event loop cannot see."""
         self._unclaimed = {"claim": True}
         """`begin` and `take_back` compete for this entry. Popping it is atomic, so they need no lock."""
         self._task: asyncio.Task[Result] | None = None
@@ -63,6 +67,8 @@ class BlockingCall[Result]:
         if not self._unclaimed.pop("claim", False):  # The caller has taken the call back.
             return
         calling_thread.set(self._caller)
+        if self._generator_blocks:
+            generator_blocks.set(self._generator_blocks)
         if self.direct is not None:
             self.direct.is_on_loop = True
         self._task = loop.create_task(self._coroutine, eager_start=False)

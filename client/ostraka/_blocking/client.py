@@ -276,7 +276,8 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         """Decorate a function or method so that each call runs it with `transact`.
 
         The transaction is passed as the first argument, or after `self` or `cls`. A caller that is already in a
-        transaction passes it explicitly, and the function then runs as a part of that transaction.
+        transaction passes it explicitly, and the function then runs as a part of that transaction. Its exception
+        discards only its own writes. A function that receives a running job commits only while that job is held.
 
         Args:
             function: The function. Omit it to pass options, as in `@client.transactional(timeout=30)`.

@@ -8,6 +8,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import Context
 from functools import partial
 from unittest.mock import patch
 
@@ -153,6 +154,35 @@ def test_a_direct_write_carries_the_highest_time_of_the_direct_responses(client,
         client.put("key", "dated")
     node.behaviour = None
     assert [command.seen_time for command in puts_of(cluster, b"dated")] == [7, 9]
+
+
+def test_a_direct_write_has_the_fences_of_its_block_its_generator_and_its_key(client, node):
+    fenced = []
+
+    def behave(call):
+        if not call.command.HasField("fenced"):
+            return node.serve(call)
+        request = call.command.fenced
+        fenced.append((request.put.key, [fence.name for fence in request.fences]))
+        call.command.put.key = request.put.key
+        return node.serve(call)
+
+    def steps():
+        with client.lock("door", timeout=NEVER_S):
+            warm_up(client)
+            fenced.clear()
+            with loop_blocked():
+                yield client.put("in the block", "")
+                yield client.put("in another context", "")
+
+    node.behaviour = behave
+    generator = steps()
+    for _ in range(2):
+        Context().run(next, generator)
+    client.put("door/key", "")
+    client.put("elsewhere", "")
+    next(generator, None)
+    assert fenced == [(key, [b"door"]) for key in (b"in the block", b"in another context", b"door/key")]
 
 
 def test_transact_retries_after_a_conflict(client):
