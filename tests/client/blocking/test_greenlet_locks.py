@@ -117,3 +117,45 @@ print("threads:", max(len(users[lock]) for lock in locks_of_application))
 
 def test_logs_spans_and_metrics_share_no_patched_lock_between_threads():
     assert printed(PATCHED + OBSERVED) == ["application", "loop", "put", "threads: 1"]
+
+
+FENCING = """
+from ostraka._util.clock import BootClock
+from tests.rigs.transport.real_node import ADDRESS, NodeTransport
+logging.disable()
+client = Client(ADDRESS, timeout=60, _transport=NodeTransport(BootClock()))
+
+def put(key):
+    try:
+        client.put(key, "")
+        print(key, "applied")
+    except errors.Fenced:
+        print(key, "fenced")
+
+def steps():
+    with client.lock("door", raise_on_release_error=False):
+        yield
+        yield put("in another greenlet")
+        yield put("in the main greenlet")
+
+generator = steps()
+gevent.spawn(next, generator).get()
+client.lock("door").release_by_force()
+gevent.spawn(next, generator).get()
+next(generator)
+gevent.spawn(put, "door/key").get()
+gevent.spawn(put, "elsewhere").get()
+generator.close()
+gevent.spawn(put, "door/key").get()
+client.close()
+"""
+
+
+def test_a_block_fences_its_generator_and_its_name_in_every_greenlet():
+    assert printed(PATCHED + FENCING) == [
+        "in another greenlet fenced",
+        "in the main greenlet fenced",
+        "door/key fenced",
+        "elsewhere applied",
+        "door/key applied",
+    ]

@@ -1,7 +1,8 @@
 """The SDK keeps a write's session in the shard that the node chooses as the write's anchor (rule X1)."""
 
 import asyncio
-from itertools import product
+from contextlib import nullcontext
+from itertools import combinations, product
 from unittest.mock import patch
 
 import pytest
@@ -17,7 +18,7 @@ from tests.client.internals import core_of
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
 from tests.rigs.transport.real_node import NodeTransport
-from tests.simulation.stack.helpers.transactions import nothing_is_left
+from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.helpers.upgrades import from_older_releases, replace, until_upgraded
 from tests.simulation.stack.simulator.cluster import run
 
@@ -121,6 +122,31 @@ async def test_a_split_before_the_commit_cannot_hide_a_lock_of_the_anchor(clock)
         with patch.object(AttemptRun, "_commit_request", split_first):
             assert await client.increment("n") == 1
     assert not splits
+
+
+@pytest.mark.deep
+@pytest.mark.simulation
+@pytest.mark.parametrize("seed", range(2))
+def test_fenced_and_plain_transactions_on_hot_keys_do_not_deadlock(seed):
+    keys = [f"{shard}/count" for shard in ONE_PER_SHARD]
+    subsets = [subset for size in (1, 2) for subset in combinations(keys, size)]
+
+    async def scenario(cluster):
+        await until_upgraded(cluster)
+        client = await three_shards(cluster)
+
+        async def increment(subset, lock=None):
+            for _ in range(3):
+                async with nullcontext() if lock is None else client.lock(lock, timeout=600):
+                    await client.txn(then=[Increment(key) for key in subset], timeout=60)
+
+        # Writers share locks, so that the locks keep changing hands.
+        fenced = [increment(subset, f"{shard}/lock/{subset[0]}") for shard in ONE_PER_SHARD for subset in subsets]
+        await asyncio.gather(*fenced, increment(keys), increment(keys))
+        assert [row.text for row in await client.get_many(keys)] == ["33"] * 3
+        await nothing_is_left(cluster)
+
+    run(scenario, seed=seed)
 
 
 async def increment_under_locks(cluster, client, disturb):
