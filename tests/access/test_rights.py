@@ -46,6 +46,30 @@ def test_a_grant_on_a_name_covers_only_the_recipes_of_that_name(start: bytes, en
     assert not rights.allows(Need(WRITE, start, end))
 
 
+@pytest.mark.parametrize(
+    ("start", "end", "is_allowed"),
+    [
+        (b"a%2F", b"a%2G", True),
+        (b"a%2Fjobs/counter\0", b"a%2G", True),
+        (b"a%2Fj", b"a%2Fk", True),
+        (b"a", b"b", False),
+        (b"a", b"a%2G", False),
+        (b"a%2E", b"a%2G", False),
+        (b"a%2F", b"a%2H", False),
+        (b"a%2F", b"a%3", False),
+        (b"a%2F", b"a%2G\0", False),
+        (b"a%252F", b"a%252G", False),
+        (b"", b"\xff", False),
+    ],
+)
+def test_a_grant_to_read_a_prefix_covers_a_scan_of_its_recipes(start: bytes, end: bytes, is_allowed: bool) -> None:
+    rights = Rights([Grant(READ, b"a/", b"a0"), Grant(WRITE, b"a/", b"a0")])
+    span = b"_recipes/queue/" + start, b"_recipes/queue/" + end
+    assert rights.allows(Need(READ, *span)) == is_allowed
+    assert not rights.allows(Need(WRITE, *span))
+    assert not Rights([Grant(READ, b"a/", b"a/j")]).allows(Need(READ, *span))
+
+
 def test_any_name_or_key_is_shown_as_bounded_printable_text() -> None:
     assert show("größe/鍵") == show("größe/鍵".encode()) == '"größe/鍵"'
     assert show("鍵".encode() * SHOWN_MAX) == f'"{"鍵" * (SHOWN_MAX // 3)}"...'

@@ -275,7 +275,17 @@ def test_an_update_does_not_hide_earlier_damage(original, path):
     sql(path, "update kv set value = x'41' where cut = 2")
     cut = append(path)
     with BackupReader(path) as backup:
-        assert cut.row_hash != row_hash.hash_rows(backup.rows(cut))
+        assert cut.row_hash != row_hash.hash_rows(backup.rows(cut, verify=False))
+
+
+def test_no_row_of_a_damaged_cut_is_returned(original, path):
+    shutil.copyfile(original, path)
+    sql(path, "update kv set value = x'41' where cut = 2")
+    with BackupReader(path) as backup:
+        assert list(backup.rows(backup.cut(1)))
+        for bounds in ((), (b"\xff",)):
+            with pytest.raises(BackupDamaged, match="the keys of cut 3 do not match"):
+                next(backup.rows(backup.latest, *bounds))
 
 
 @pytest.mark.parametrize("length", [1, 16, 99, 100, 4096, 5000, -4096, -1])

@@ -11,7 +11,7 @@ import pytest
 from ostraka._cli.app import run
 from ostraka._cli.session import Session
 from ostraka._protocol.position import Position
-from ostraka._protocol.values import DeleteResult, KeyValue, PutResult
+from ostraka._protocol.values import DeleteResult, KeyValue, PutResult, Read
 from ostraka._util.byte_strings import as_bytes
 from ostraka._util.clock import BootClock
 from ostraka.aio import Client, Scan
@@ -78,6 +78,10 @@ class FakeClient:
     async def get(self, key: bytes, **options: object) -> KeyValue | None:
         self._called("get", key, given(options))
         return self.rows.get(key)
+
+    async def read(self, key: bytes, **options: object) -> Read:
+        kv = await self.get(key, **options)
+        return Read(kv=kv, revision=self.revision, read_revision=self.revision, staleness=None, lease=0)
 
     async def put(
         self,

@@ -13,7 +13,6 @@ from ostraka._cli.formats.records import BadFile, BadRecord, encode_record
 from ostraka._cli.verify.checks import check_saved
 from ostraka._cli.verify.history import Change, Circumstances, LockCall, Round, dump
 from ostraka._protocol.position import Position
-from ostraka._util.parsing.decoding import NotText
 from ostraka.checking import dump_operations
 from ostraka.checking._jsonl import load_operations
 from ostraka.checking.transactions import ReadValue, Transaction, Write
@@ -135,7 +134,7 @@ def _files_to_load() -> list[Decoder]:
     json_reader = f"{_FORMATS}.json_reader:JsonReader.value"
     return [
         Decoder("record to load", (f"{_FORMATS}.records:bytes_of",), _cli_record, records, (BadRecord,)),
-        Decoder("file to load", (json_reader,), _cli_file, _FILES_TO_LOAD, (BadFile, NotText)),
+        Decoder("file to load", (json_reader,), _cli_file, _FILES_TO_LOAD, (BadFile,)),
     ]
 
 

@@ -1,6 +1,6 @@
 """Reads a cut of a backup as the input of `load`."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import click
 
@@ -21,6 +21,13 @@ def backup_records(backup: BackupReader, cut: Cut, prefix: bytes) -> Iterator[Re
             read_bytes += len(key) + len(value)
             ttl_ms = leases[lease].remaining_ms if lease in leases else None
             yield Record(line=None, key=key, value=value, end=read_bytes, ttl_ms=ttl_ms, lease=lease)
+
+
+def backup_keys(backup: BackupReader, cut: Cut, prefixes: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the keys of `cut` that start with one of `prefixes`."""
+    for prefix in prefixes:
+        for key, *_ in backup.rows(cut, *_range_of(prefix)):
+            yield key
 
 
 def require_prefix(backup: BackupReader, cut: Cut, prefix: bytes) -> None:

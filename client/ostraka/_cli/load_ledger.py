@@ -13,7 +13,7 @@ class Omission(IntEnum):
     CONFLICT = 1
     """The key has another value."""
     UNKNOWN_EXPIRY = 2
-    """The key had a TTL or a lease, and the input does not say when it ends."""
+    """The key had a TTL or a lease, the input does not say when it ends, and the key no longer exists."""
 
 
 class Ledger:

@@ -18,12 +18,12 @@ from ostraka._cli.fences import Fences
 from ostraka._cli.formats.reader import Record
 from ostraka._cli.load_ledger import Ledger, Omission
 from ostraka._cli.output.console import printable
-from ostraka._cli.queue_records import merge_queue_record
+from ostraka._cli.queue_records import merge_recipe_record
 from ostraka._cli.unreachable import OutageReport
 from ostraka._core.calls.pacing import pacer_for
 from ostraka._core.state.base import core_of
 from ostraka._protocol.pacing import BulkPacer, growing
-from ostraka._protocol.recipe_keys import QUEUES
+from ostraka._protocol.recipe_keys import ROOT
 from ostraka._util.clock import Clock
 from ostraka._util.waiting import Backoff, Retry
 from ostraka.backup.model import TTL_MS_MAX, TTL_MS_MIN
@@ -214,14 +214,13 @@ class _Store:
 
     def _is_plain(self, record: Record) -> bool:
         joins_lease = record.lease in self._options.live_leases
-        return not (joins_lease or record.has_unknown_expiry or record.key.startswith(QUEUES))
+        return not (joins_lease or record.has_unknown_expiry or record.key.startswith(ROOT))
 
     async def _store(self, record: Record) -> bool:
         """Store a record. Return whether its key has its value now; otherwise the ledger has the reason."""
         if record.has_unknown_expiry:
-            self._ledger.add_omitted(record.key, Omission.UNKNOWN_EXPIRY)
-            return False
-        if record.key.startswith(QUEUES) and await merge_queue_record(self._client, record, self._options.fence):
+            return await self._store_keeping_expiry(record)
+        if record.key.startswith(ROOT) and await merge_recipe_record(self._client, record, self._options.fence):
             return True
 
         expected_revision = None if self._options.overwrite else 0
@@ -237,6 +236,26 @@ class _Store:
                 self._ledger.add_omitted(record.key, Omission.CONFLICT)
                 return False
         return True
+
+    async def _store_keeping_expiry(self, record: Record) -> bool:
+        """Like `_store`, for a record whose expiry is unknown. Only a key that still exists can take its value."""
+        current = None
+        with suppress(PermissionDenied):  # A user who may only write can still load the other records.
+            current = await self._client.get(record.key)
+
+        put = partial(self._client.put, record.key, record.value, keep_ttl=True, prev=True, fence=self._options.fence)
+        while current is not None:
+            if current.value == record.value:
+                return True
+            if not (self._options.overwrite or self._ledger.has_stored(record.key, current.value)):
+                self._ledger.add_omitted(record.key, Omission.CONFLICT)
+                return False
+            if result := await put(if_revision=current.mod_revision):
+                return True
+            current = result.prev
+
+        self._ledger.add_omitted(record.key, Omission.UNKNOWN_EXPIRY)
+        return False
 
     async def _put(self, record: Record, expected_revision: int | None) -> PutResult:
         """Put a record. If its lease has not ended, the key joins it, so that the lease's owner keeps it alive."""

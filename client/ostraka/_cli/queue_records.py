@@ -1,23 +1,26 @@
-"""Loads the keys of work queues, which plain puts in the order of the file would damage.
+"""Exports and loads the keys of work queues and other recipes, which plain puts in the file's order would damage.
 
-1. The counter of job ids is never lowered, because an id must not be reused.
+1. The counter of a recipe is never lowered, because a job id or a fencing token must not be reused.
 2. An existing job is not written again, because the version of its key counts its deliveries.
 3. Jobs are written last. A worker takes a job immediately, and the load must not overwrite the handler's changes.
+4. A command that repairs a prefix leaves its jobs out, because they may have finished since, and reports that.
 """
 
 import marshal
 import re
+import shlex
 from collections.abc import Iterable, Iterator
 from dataclasses import astuple
 from typing import IO, Final
 
 from ostraka._cli.fences import Fences
 from ostraka._cli.formats.reader import Record
-from ostraka._protocol.recipe_keys import Family, pattern_of
+from ostraka._cli.output.console import note, printable
+from ostraka._cli.output.phrases import counted
+from ostraka._protocol.recipe_keys import KINDS, ROOT, Family, is_counter_key, pattern_of, prefix_of_names
 from ostraka.errors import PermissionDenied
 lazy from ostraka.aio import Client
 
-_COUNTER: Final = pattern_of(Family.JOB_IDS)
 _JOB_OR_CLAIM: Final = pattern_of(Family.READY_JOBS, Family.DELAYED_JOBS, Family.FAILED_JOBS)
 _ID: Final = re.compile(rb"\d{1,19}")
 
@@ -25,6 +28,35 @@ _ID: Final = re.compile(rb"\d{1,19}")
 def is_job(key: bytes) -> bool:
     """Return whether a key stores a job, in any state. Unlike a claim, such a key ends with the job's id."""
     return _JOB_OR_CLAIM.fullmatch(key) is not None and key[-1:].isdigit()
+
+
+def recipe_prefixes(prefix: bytes, kinds: Iterable[bytes] = KINDS) -> list[bytes]:
+    """Return the key prefixes of the recipes whose names have `prefix`, unless it selects keys of recipes itself."""
+    if ROOT.startswith(prefix) or prefix.startswith(ROOT):
+        return []
+    return [prefix_of_names(kind, prefix) for kind in kinds]
+
+
+class OmittedJobs:
+    """Counts the jobs that a --prefix leaves out, although the names of their queues have that prefix."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self.prefixes = tuple(recipe_prefixes(prefix, [b"queue"]))
+        """The prefix of those jobs' keys, if there can be any."""
+        self._count = 0
+
+    def add(self, key: bytes) -> None:
+        """Count a key if it is such a job."""
+        self._count += key.startswith(self.prefixes) and is_job(key)
+
+    def report(self, verb: str) -> None:
+        """Print the number of jobs, unless it is 0, and the option with which the command would `verb` them."""
+        if self._count:
+            note(
+                f"Left out {counted(self._count, 'job')} in the queues under this prefix, because finished jobs would "
+                f"run again. To {verb} the queues too, repeat the command with "
+                f"--prefix {shlex.quote(printable(self.prefixes[0]))}"
+            )
 
 
 class DeferredJobs:
@@ -50,9 +82,9 @@ class DeferredJobs:
             yield Record(*marshal.load(self._file))
 
 
-async def merge_queue_record(client: Client, record: Record, fence: Fences) -> bool:
-    """Merge a queue's counter or an existing job into the cluster. Return False if the record needs a put instead."""
-    is_counter = _COUNTER.fullmatch(record.key) is not None and _ID.fullmatch(record.value) is not None
+async def merge_recipe_record(client: Client, record: Record, fence: Fences) -> bool:
+    """Merge a recipe's counter or an existing job into the cluster. Return False if the record needs a put."""
+    is_counter = is_counter_key(record.key) and _ID.fullmatch(record.value) is not None
     if not is_counter and not is_job(record.key):
         return False
 

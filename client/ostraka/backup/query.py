@@ -5,9 +5,9 @@ from collections.abc import Generator, Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import Final, NamedTuple
 
+from ostraka.backup import verification
 from ostraka.backup._database import primary_code_of
 from ostraka.backup.reader import BackupReader
-from ostraka.backup.verification import interruptible
 
 __all__ = ["InvalidQuery", "Page", "Value", "query"]
 
@@ -44,14 +44,20 @@ class Page(NamedTuple):
     rows: list[tuple[Value, ...]]
 
 
-def query(backup: BackupReader, sql: str, parameters: Mapping[str, str] | None = None) -> Generator[Page]:
+def query(
+    backup: BackupReader, sql: str, parameters: Mapping[str, str] | None = None, *, verify: bool = True
+) -> Generator[Page]:
     """Run one statement with named `parameters`, and yield its result in at least one page. Raises InvalidQuery.
 
+    The whole file is verified first, unless this reader has done so or `verify` is false. That can raise BackupDamaged.
     No cut can be appended while the statement runs. It ends before the last page is yielded.
     """
     from sqlite_utils import Database  # Deferred because the import is slow.
 
-    with backup.transaction() as connection, interruptible(connection):
+    if verify and not backup.is_verified:
+        verification.verify(backup)
+
+    with backup.transaction() as connection, verification.interruptible(connection):
         database = Database(connection, recursive_triggers=False, execute_plugins=False)
         with _only_reading(connection), closing(database.execute(sql, dict(parameters or {}))) as cursor:
             if cursor.description is None:

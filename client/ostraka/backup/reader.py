@@ -64,6 +64,7 @@ class BackupReader:
         format: The version of the file's format.
         size_bytes: The size of the file.
         latest: The latest cut.
+        is_verified: Whether `verification.verify` has found the whole file intact.
     """
 
     def __init__(self, path: str | os.PathLike[str], *, name: str | None = None) -> None:
@@ -72,6 +73,8 @@ class BackupReader:
         self._path = Path(os.path.realpath(path))
         self._lock = threading.RLock()  # Closing a connection that another thread is using would crash the process.
         self._resources = ExitStack()
+        self.is_verified = False
+        self._intact_cuts: set[int] = set()
         with explained(self.name, "read"), self._resources:
             self._identity = self._path.stat()
             check_format(self._path, self.name)
@@ -159,15 +162,21 @@ class BackupReader:
             f"{timestamp(self.cut(1).time_ms)}; choose a later time or an older backup"
         )
 
-    def rows(self, cut: Cut, start: Bytes = b"", end: Bytes = b"") -> Iterator[RowFields]:
+    def rows(self, cut: Cut, start: Bytes = b"", end: Bytes = b"", *, verify: bool = True) -> Iterator[RowFields]:
         """Yield the rows of `cut` in key order, from `start` to the exclusive `end`, which is unbounded if empty.
 
-        The rows are not compared with the cut's hash. Call `verify` before you rely on them.
+        Before it yields the first row of a cut, the reader compares all rows of that cut with their hash once, and
+        raises BackupDamaged if they differ. Pass `verify=False` to save that time, or to salvage a damaged file.
         """
-        return chain.from_iterable(self.pages(cut, start, end))
+        return chain.from_iterable(self.pages(cut, start, end, verify=verify))
 
-    def pages(self, cut: Cut, start: Bytes = b"", end: Bytes = b"") -> Iterator[list[RowFields]]:
+    def pages(
+        self, cut: Cut, start: Bytes = b"", end: Bytes = b"", *, verify: bool = True
+    ) -> Iterator[list[RowFields]]:
         """Yield the same rows as `rows`, in pages of about 1 MiB at most."""
+        if verify and not self.is_verified:
+            self._verify_rows(cut)
+
         start = as_bytes(start)  # SQLite sorts all text before any key.
         end = as_bytes(end)
         in_range = _range_condition(end)
@@ -183,6 +192,17 @@ class BackupReader:
                 last_key, *_ = page[-1]
                 start = next_key(last_key)
             yield page
+
+    def _verify_rows(self, cut: Cut) -> None:
+        if cut.number in self._intact_cuts:
+            return
+        total = 0
+        with decoding(self.name):
+            for page in self.pages(cut, verify=False):
+                total = row_hash.combine(total, row_hash.hash_rows(page))
+        if total != cut.row_hash:
+            raise BackupDamaged.because(self.name, f"the keys of cut {cut.number} do not match their hash")
+        self._intact_cuts.add(cut.number)
 
     def latest_cut_with_keys(self, start: Bytes, end: Bytes = b"") -> Cut | None:
         """Return the latest cut that has a key in a range, which is given as for `rows`, or None if no cut has one."""

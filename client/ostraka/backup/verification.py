@@ -61,6 +61,7 @@ def verify(backup: BackupReader, advance: Callable[[int], None] | None = None) -
         rows.advance_and_check(cut.number, cut.row_hash, cut.keys)
         leases.advance_and_check(cut.number, cut.lease_hash, cut.leases)
         settings.advance_and_check(cut.number, cut.settings_hash)
+    backup.is_verified = True
 
 
 def stored_rows(backup: BackupReader) -> int:

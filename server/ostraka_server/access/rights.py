@@ -7,10 +7,13 @@ from operator import itemgetter
 from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
+from ostraka._protocol.key_ranges import prefix_end
 from ostraka._protocol.recipe_keys import KINDS
 from ostraka.v1.access_pb2 import ADMIN, BACKUP, MONITOR, READ, AccessGrant, Permission
 
-_RECIPE = re.compile(rb"_recipes/(" + b"|".join(KINDS) + rb")/((?:[^%/]|%25|%2F)+)/")
+_NAMES = re.compile(rb"_recipes/(" + b"|".join(KINDS) + rb")/((?:[^%/]|%25|%2F)+)")
+"""The prefix of the keys of the recipes whose names begin alike, with their kind and that escaped beginning."""
+_RECIPE = re.compile(_NAMES.pattern + b"/")
 """The prefix under which the SDK keeps the keys of one recipe, with its kind and its escaped name."""
 
 
@@ -98,12 +101,19 @@ class Rights:
     def allows(self, need: Need) -> bool:
         """Return whether the grants cover the whole range of `need`. `admin` includes every other permission.
 
-        A grant on a name also covers the keys of the recipes with that name.
+        A grant on a name also covers the keys of the recipes with that name. A grant to read a prefix also covers
+        one scan of the recipes whose names have that prefix.
         """
         if self.is_admin:
             return True
         ranges = self._ranges.get(need.permission)
-        return ranges is not None and (ranges.covers(need.start, need.end) or _covers_recipe_name(ranges, need))
+        if ranges is None:
+            return False
+        return (
+            ranges.covers(need.start, need.end)
+            or _covers_recipe_name(ranges, need)
+            or (need.permission == READ and _covers_recipe_names(ranges, need))
+        )
 
     def overlaps(self, need: Need) -> bool:
         """Return whether the grants cover all or a part of `need`."""
@@ -124,8 +134,7 @@ def recipe_of(need: Need) -> Recipe | None:
     found = _RECIPE.match(need.start)
     if found is None:
         return None
-    prefix_end = found[0].removesuffix(b"/") + b"0"  # "0" follows "/".
-    if need.end is None or need.end > prefix_end:
+    if need.end is None or need.end > prefix_end(found[0]):
         return None
     kind, escaped_name = found.groups()
     return Recipe(kind.decode(), unquote_to_bytes(escaped_name))
@@ -135,3 +144,16 @@ def _covers_recipe_name(ranges: Ranges, need: Need) -> bool:
     """Return whether `need` lies within the keys of one recipe whose name is in `ranges`."""
     recipe = recipe_of(need)
     return recipe is not None and ranges.covers(recipe.name, recipe.name + b"\0")
+
+
+def _covers_recipe_names(ranges: Ranges, need: Need) -> bool:
+    """Return whether `need` lies within the keys of the recipes whose names have a prefix that is in `ranges`."""
+    # The prefix is derived from the end of the range, because the start advances with each page of a scan.
+    if not need.end or need.end[-1] == 0:
+        return False
+    stem = need.end[:-1] + bytes([need.end[-1] - 1])
+    found = _NAMES.fullmatch(stem)
+    if found is None or not need.start.startswith(stem):
+        return False
+    names = unquote_to_bytes(found[2])
+    return ranges.covers(names, prefix_end(names) if names.strip(b"\xff") else None)

@@ -10,6 +10,7 @@ import pytest
 
 from ostraka._cli import token_floor
 from ostraka._cli.commands import load
+from ostraka._cli.commands.operations import backup_file
 from ostraka._cli.exits import Exit
 from ostraka._util import extras
 from ostraka.backup import query
@@ -159,9 +160,21 @@ def test_query_rejects_other_statements_and_changes_nothing(ostraka, path, state
 def test_csv_marks_formulas_as_text_unless_it_is_raw(ostraka, path, text, cell):
     def first_cell(*options):
         result = ostraka("backup", "query", "shop.db", "select :text, -1", "-p", "text", text, "--csv", *options)
-        return result.out.decode().splitlines()[1].removesuffix(",-1")
+        found = result.out.decode().splitlines()[1].removesuffix(",-1")
+        assert (b"apostrophe to 1 cell" in result.err and b"--raw" in result.err) == (found != text)
+        return found
 
     assert (first_cell(), first_cell("--raw")) == (cell, text)
+
+
+@pytest.mark.parametrize("large_bytes", [0, backup_file.LARGE_FILE_BYTES])
+def test_a_query_of_a_damaged_backup_needs_no_verify(ostraka, path, monkeypatch, large_bytes):
+    monkeypatch.setattr(backup_file, "LARGE_FILE_BYTES", large_bytes)
+    sql(path, "update kv set value = cast('lost' as blob) where cut = 2")
+    command = "backup", "query", "shop.db", "select value from kv_text where key = 'orders/1'"
+    result = ostraka(*command)
+    assert (result.code, result.out) == (Exit.USAGE, b"") and b"add --no-verify" in result.err
+    assert b"lost" in ostraka(*command, "--no-verify").out
 
 
 def test_a_query_has_released_the_file_when_its_last_page_is_printed(path):
@@ -279,8 +292,10 @@ def test_load_reports_the_cut_in_json(shell, path):
         (b"key,value\na,1\n", "--prefix b", Exit.OK, b"no records with the prefix 'b'"),
         (b"", "--cut 1", Exit.USAGE, b"the input is empty"),
         (b"", "--at 1h", Exit.USAGE, b"the input is empty"),
-        (gzip.compress(b"{}", mtime=0), "", Exit.USAGE, b"if it is compressed; nothing was loaded"),
+        (gzip.compress(b"{}", mtime=0), "", Exit.USAGE, b"is compressed: unpack it"),
         (gzip.compress(b"{}", mtime=0), "--cut 1", Exit.USAGE, b"is compressed"),
+        (b"PK\x03\x04\x14\0", "", Exit.USAGE, b"save as CSV UTF-8"),
+        (b"key,value\na,1\n,2\n", "", Exit.USAGE, b"line 3: the key is empty"),
     ],
 )
 def test_load_explains_why_it_has_loaded_nothing(shell, path, data, options, code, message):

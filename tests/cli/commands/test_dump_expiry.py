@@ -117,6 +117,31 @@ def test_a_load_never_lowers_the_counter_of_job_ids(shell: InMemory, file: Path,
     assert shell.runner.run(queue.put("after")) == next_id
 
 
+@pytest.mark.parametrize("options", ["", "--overwrite"])
+def test_a_load_never_lowers_the_tokens_of_a_recipe(shell: InMemory, file: Path, options: str) -> None:
+    async def token() -> int:
+        async with shell.client.semaphore("shop/pool", 1) as permit:
+            return permit.token
+
+    shell.runner.run(token())
+    shell(f"dump --prefix shop/ {file}")
+    latest = shell.runner.run(token())
+    assert b"tickets" in file.read_bytes()
+    assert shell(f"load {file} {options}").code == 0
+    assert shell.runner.run(token()) > latest
+
+
+def test_an_edited_range_keeps_the_expiry_of_its_keys(shell: InMemory, file: Path) -> None:
+    for line in ("put a old --ttl 60s", "put b same --ttl 90s", "put c old"):
+        shell(line)
+    file.write_bytes(shell("range --json").out.replace(b"old", b"new"))
+
+    assert b"has another value: a\n" in shell(f"load {file}").err
+    assert shell(f"load {file} --overwrite").code == 0
+    assert shell("get a").out == shell("get c").out == b"new\n"
+    assert shell.runner.run(expiries(shell.client)) == pytest.approx({b"a": 60, b"b": 90, b"c": math.inf}, abs=2)
+
+
 def test_a_repeated_load_changes_no_job(shell: InMemory, file: Path) -> None:
     queue = shell.client.queue(NAME, max_deliveries=1)
     shell.runner.run(queue.put_many(["failed", "running", "ready"]))

@@ -3,6 +3,7 @@
 import asyncio
 import io
 import json
+import os
 import re
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from ostraka._cli.formats.reader import read_records
 from ostraka._cli.formats.records import encode_record
 from ostraka._cli.load_writer import ATTEMPTS, PENDING_BYTES_MAX, WriteOptions
 from ostraka.aio import Client
-from ostraka.errors import InvalidRequest, NoLeader, OutcomeUnknown
+from ostraka.errors import InvalidRequest, NoLeader, OutcomeUnknown, PermissionDenied
 from ostraka.testing import Cluster
 from tests.cli.fakes import FakeClient, Runner
 from tests.rigs.clocks import SkippingClock
@@ -91,13 +92,48 @@ def test_an_empty_dump_replaces_only_an_empty_file(ostraka: Runner, tmp_path: Pa
     assert file.read_bytes() == records(1)
 
 
-@pytest.mark.parametrize("contents", [b"SQLite format 3\0", b"\x1f\x8b", b"[tls]\n"])
+@pytest.mark.parametrize(
+    "contents",
+    [
+        b"SQLite format 3\0",
+        b"\x1f\x8b",
+        b"[tls]\n",
+        b'{"keys":[{"kty":"oct"}]}',
+        b'{"key":"secret","value":"v","owner":"ada"}\n',
+        records(1) + b'{"key":"k","note":"other data"}\n' + records(1),
+        records(1) + b"notes",
+    ],
+)
 def test_a_dump_replaces_no_other_kind_of_file(ostraka: Runner, tmp_path: Path, contents: bytes) -> None:
     file = tmp_path / "shop.db"
     file.write_bytes(contents)
     outcome = ostraka("dump", str(file))
     assert outcome.code == 2 and b"is not a dump" in outcome.err
     assert file.read_bytes() == contents
+
+
+@pytest.mark.parametrize(
+    "contents",
+    [
+        records(3),
+        records(3)[:-20],
+        records(3).replace(b"\n", b"\r\n"),
+        encode_record(b'\xff"', b'"}\\\n', 5) + encode_record("ü".encode(), b"", "unknown"),
+    ],
+    ids=["whole", "interrupted", "CRLF", "escapes and expiries"],
+)
+def test_a_dump_replaces_an_earlier_one(ostraka: Runner, tmp_path: Path, contents: bytes) -> None:
+    file = tmp_path / "dump.jsonl"
+    file.write_bytes(contents)
+    ostraka("put", "a", "1")
+    assert (ostraka("dump", str(file)).code, file.read_bytes()) == (0, encode_record(b"a", b"1"))
+
+
+def test_a_dump_warns_if_it_may_not_list_the_recipes_of_its_prefix(ostraka: Runner, client: FakeClient) -> None:
+    ostraka("put", "a", "1")
+    client.failures = [PermissionDenied("no grant")]
+    outcome = ostraka("dump", "--prefix", "a")
+    assert (outcome.code, outcome.out) == (0, encode_record(b"a", b"1")) and b"leaves out any queues" in outcome.err
 
 
 @pytest.mark.parametrize("text", ["key,value,\x1b]0;title\x07\na,1,2\n", '{"key":"a","value":"1"}'])
@@ -132,18 +168,43 @@ def test_the_last_record_of_a_key_wins(ostraka: Runner, client: FakeClient, tmp_
 
 
 @pytest.mark.parametrize("end", [b"\n", b""])
-def test_a_malformed_line_is_reported_and_the_lines_before_it_are_loaded(
-    ostraka: Runner, client: FakeClient, tmp_path: Path, end: bytes
+def test_a_pipe_is_loaded_up_to_its_malformed_line(
+    ostraka: Runner, client: FakeClient, monkeypatch: pytest.MonkeyPatch, end: bytes
 ) -> None:
-    file = tmp_path / "bad.jsonl"
-    file.write_bytes(records(5) + b'{"key":"k"}' + end)
-    outcome = ostraka("load", str(file))
+    read_end, write_end = os.pipe()
+    with open(write_end, "wb") as pipe:
+        pipe.write(records(5) + b'{"key":"k"}' + end)
+    with open(read_end) as stdin:
+        monkeypatch.setattr("sys.stdin", stdin)
+        outcome = ostraka("load")
     assert outcome.code == 2
     assert b"line 6: exactly one of 'value' and 'value_base64' is required in each record; the load stopped after" in (
         outcome.err
     )
     assert outcome.out.startswith(b"5 records")
     assert len(client.rows) == 5
+
+
+@pytest.mark.parametrize(
+    ("last_line", "problem"),
+    [("café,1".encode("cp1252"), b"the byte 0xe9 .* save as CSV UTF-8"), (b"a,1,2", b".* no CSV header.*")],
+)
+def test_a_malformed_file_changes_nothing(ostraka: Runner, tmp_path: Path, last_line: bytes, problem: bytes) -> None:
+    file = tmp_path / "prices.csv"
+    file.write_bytes(b"key,value\n" + b"k,%b\n" % (b"v" * 100) * 2000 + last_line)
+    outcome = ostraka("load", str(file), "--token-floor", "5")
+    assert outcome.code == 2 and re.search(b"line 2002: %b; nothing was loaded" % problem, outcome.err)
+    assert ostraka.connected_to == []
+
+
+def test_a_redirected_file_is_loaded_from_its_offset(
+    ostraka: Runner, client: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "file").write_bytes(b"[title\n" + records(2))
+    with (tmp_path / "file").open() as stdin:
+        os.read(stdin.fileno(), len(b"[title\n"))
+        monkeypatch.setattr("sys.stdin", stdin)
+        assert (ostraka("load").code, len(client.rows)) == (0, 2)
 
 
 def test_a_rejected_record_is_reported_with_its_line(ostraka: Runner, client: FakeClient, tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ import math
 import os
 import stat
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from itertools import islice
@@ -15,23 +15,27 @@ lazy import asyncio
 import click
 
 from ostraka._cli import token_floor
-from ostraka._cli.formats.records import RECORD_START, UNKNOWN_TTL, encode_record
+from ostraka._cli.formats.records import UNKNOWN_TTL, encode_record, is_dump
 from ostraka._cli.output.console import escape_json, note, warn
 from ostraka._cli.output.files import is_stream, opened
 from ostraka._cli.output.phrases import counted
 from ostraka._cli.output.progress import progress
 from ostraka._cli.parameters import PathType, at_option, optional_bytes
+from ostraka._cli.queue_records import OmittedJobs, recipe_prefixes
 from ostraka._cli.session import Session, pass_session
 from ostraka._protocol.recipe_keys import is_holder_key
 from ostraka._util import presence
+from ostraka.errors import PermissionDenied
 lazy from ostraka._cli.interrupts import in_daemon_thread
 lazy from ostraka._core.calls.pacing import pacer_for
 lazy from ostraka._core.calls.scan import wire_pages
 lazy from ostraka._core.state.base import core_of
 lazy from ostraka._protocol.pacing import growing
+lazy from ostraka._protocol.position import Position
 lazy from ostraka.aio import Client
 lazy from ostraka.backup._hold import held_cut
 lazy from ostraka.backup.model import TTL_MS_MAX
+lazy from ostraka.v1.common_pb2 import KeyValue
 
 TTL_READS_MAX = 128
 """The number of keys whose remaining time is read concurrently from a nearby cluster."""
@@ -51,7 +55,7 @@ class _Dumped(NamedTuple):
 
 @click.command()
 @click.argument("file", type=PathType(dir_okay=False, path_type=Path, allow_dash=True), default="-")
-@click.option("--prefix", help="Export only the keys with this prefix.")
+@click.option("--prefix", help="Export only the keys, queues and other recipes whose names have this prefix.")
 @click.option(
     "--keep-ttl/--drop-ttl",
     default=True,
@@ -72,7 +76,8 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
     than the nodes retain history.
 
     With --at, the keys are read from the cluster's history, which covers one hour by default. Loading that dump undoes
-    a mistaken delete.
+    a mistaken delete. Together with --prefix, the recipes are left out, because finished jobs would run again. The
+    command then counts those jobs, and prints the prefix that exports them.
 
     Only the owner can read a new FILE. An existing one must be empty or a dump. It is replaced when the new dump is
     complete, and keeps its permissions. An empty dump does not replace one that has records. Symbolic links are
@@ -80,7 +85,8 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
 
     Leases and locks are not exported. The record of a key with a TTL or a lease has the field ttl_ms, and the key
     expires that long after it is loaded. The field is 0 if the key has expired or was deleted while the dump ran. With
-    --at it is "unknown", because the history does not record when keys expire, and `ostraka load` skips such keys.
+    --at it is "unknown", because the history does not record when keys expire, and `ostraka load` does not recreate
+    such keys.
 
     The token floor is written to FILE.token-floor. Keep that file with the dump: `ostraka load` uses it to keep fencing
     tokens increasing. If the dump goes to a pipe, the floor is printed on standard error instead.
@@ -121,13 +127,12 @@ def _has_records(file: Path) -> bool:
     if is_stream(file) or not presence.exists(file):
         return False
     with file.open("rb") as existing:
-        start = existing.read(len(RECORD_START))
-    if start not in (b"", RECORD_START):
-        raise click.ClickException(
-            f"{file} exists and is not a dump, so it was not replaced: choose another name, or delete it first. To "
-            "see the contents of a backup, use `ostraka backup query`."
-        )
-    return bool(start)
+        if is_dump(existing):
+            return existing.tell() > 0
+    raise click.ClickException(
+        f"{file} exists and is not a dump, so it was not replaced: choose another name, or delete it first. To see "
+        "the contents of a backup, use `ostraka backup query`."
+    )
 
 
 def _report(dumped: _Dumped, *, is_floor_stored: bool) -> None:
@@ -151,9 +156,12 @@ async def _write_records(
 ) -> _Dumped:
     """Write the keys with a prefix as they are now, or as they were at the time `at`."""
     past = None if at is None else await client.position(at=at)
+    prefixes = await _prefixes(client, prefix or b"", past)
 
     # Counting the keys takes time and is needed only for the progress bar.
-    total = await client.count(prefix=prefix, revision=past) if sys.stderr.isatty() else None
+    total = None
+    if sys.stderr.isatty():
+        total = sum([await client.count(prefix=each or None, revision=past) for each in prefixes])
     encode = _terminal_record if out.isatty() else encode_record
     ttl_reader = _TtlReader(client)
 
@@ -162,8 +170,7 @@ async def _write_records(
     vanished = 0
     with progress("dump", total, "records") as advance:
         async with held_cut(client, past, required=False) as hold:
-            scan = client.range(prefix=prefix, revision=hold.cut if past is None else past)
-            async for page in wire_pages(scan):
+            async for page in _pages(client, prefixes, hold.cut if past is None else past):
                 # A holder key of a recipe, such as the claim of a job, gets no TTL, so that `load` skips it.
                 leased = [kv.key for kv in page if keep_ttl and kv.lease and not is_holder_key(kv.key)]
                 ttls: Mapping[bytes, int | str]
@@ -178,6 +185,36 @@ async def _write_records(
                 vanished += sum(ttl_ms == 0 for ttl_ms in ttls.values())
                 advance(len(page))
     return _Dumped(records, unknown_expiries, vanished, await token_floor.of_cluster(client, prefix))
+
+
+async def _prefixes(client: Client, prefix: bytes, past: Position | None) -> list[bytes]:
+    """Return the key prefixes of a dump of `prefix`, in order. Report the recipes that they leave out."""
+    if past is None:
+        return sorted([prefix, *await _readable(client, recipe_prefixes(prefix))])
+
+    omitted = OmittedJobs(prefix)
+    for queues in await _readable(client, omitted.prefixes):
+        async for row in client.range(prefix=queues, revision=past, keys_only=True):
+            omitted.add(row.key)
+    omitted.report("export")
+    return [prefix]
+
+
+async def _readable(client: Client, prefixes: Sequence[bytes]) -> Sequence[bytes]:
+    """Return the prefixes of some recipes, or warn and return none if the user may not list them."""
+    try:
+        for prefix in prefixes:
+            await client.range(prefix=prefix, limit=1, keys_only=True).page()
+    except PermissionDenied as error:
+        warn(f"the dump leaves out any queues and other recipes under this prefix: {error.why}")
+        return ()
+    return prefixes
+
+
+async def _pages(client: Client, prefixes: Iterable[bytes], cut: Position) -> AsyncIterator[Sequence[KeyValue]]:
+    for prefix in prefixes:
+        async for page in wire_pages(client.range(prefix=prefix or None, revision=cut)):
+            yield page
 
 
 class _TtlReader:

@@ -1,9 +1,11 @@
 """The commands that read and write keys: `put`, `get`, `range` and `del`."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Container, Sequence
 from functools import partial
+from itertools import batched
 from typing import Any, BinaryIO, TypedDict, Unpack
+lazy import asyncio
 
 import click
 
@@ -27,13 +29,16 @@ from ostraka._cli.parameters import (
 )
 from ostraka._cli.session import Failure, Session, pass_session
 lazy from ostraka._core.calls.paged_delete import delete_in_pages
-lazy from ostraka._protocol.codec import SortBy, key_range
+lazy from ostraka._core.calls.scan import wire_pages
+lazy from ostraka._protocol.codec import SortBy, key_range, key_values
 lazy from ostraka._protocol.values import DeleteResult, KeyValue
 lazy from ostraka.aio import Client
 lazy from ostraka.errors import TooLarge
 
 TABLE_ROWS = 1000
 """A range is printed in tables of this many rows, so that it uses bounded memory and its output starts early."""
+
+CONCURRENT_READS = 128
 
 SORTS = ("key", "version", "create", "mod", "value")
 
@@ -213,7 +218,7 @@ def get(
     check_selection(key, range_end, prefix)
     if range_end == "":
         raise click.UsageError(
-            "--range-end must not be empty; use `ostraka range KEY` to list all keys starting at KEY"
+            "--range-end must not be empty; use `ostraka range --start KEY` to list all keys from KEY on"
         )
     if limit is not None and prefix is None and range_end is None:
         raise click.UsageError("--limit requires --range-end or --prefix")
@@ -230,26 +235,41 @@ def get(
         _show_range(session, _span(key, range_end, prefix), read, limit=limit, keys_only=keys_only, count=count)
         return Exit.OK
 
-    kv = session.run(lambda client: client.get(os.fsencode(key), **read))
+    found = session.run(lambda client: client.read(os.fsencode(key), **read))
+    kv = found.kv
     if kv is None:
         return Exit.ABSENT
-    session.print(document(kv, keys_only=keys_only), [key_line(kv.key) if keys_only else value_line(kv.value)])
+    fields = document(kv, keys_only=keys_only, expires=bool(found.lease))
+    session.print(fields, [key_line(kv.key) if keys_only else value_line(kv.value)])
     return Exit.OK
 
 
 def _show_keys(session: Session, keys: list[str], read: ReadOptions, keys_only: bool) -> Exit:
     """Print those of `keys` that exist, and return the exit code."""
-    found = session.run(lambda client: client.get_many(map(os.fsencode, keys), **read))
-    rows = [kv for kv in found if kv is not None]
-    _show_rows(session, rows, keys_only)
+
+    async def reading(client: Client) -> tuple[list[KeyValue], set[bytes]]:
+        rows = [kv for kv in await client.get_many(map(os.fsencode, keys), **read) if kv is not None]
+        return rows, await _expiring(client, rows, read) if session.json and not keys_only else set()
+
+    rows, expiring = session.run(reading)
+    _show_rows(session, rows, expiring, keys_only)
     return Exit.OK if len(rows) == len(keys) else Exit.ABSENT
 
 
-def _show_rows(session: Session, rows: list[KeyValue], keys_only: bool) -> None:
+async def _expiring(client: Client, rows: Sequence[KeyValue], read: ReadOptions) -> set[bytes]:
+    """Return the keys that have a TTL or a lease, which `get_many` does not report, or that have disappeared since."""
+    expiring: set[bytes] = set()
+    for batch in batched((kv.key for kv in rows), CONCURRENT_READS, strict=False):
+        results = await asyncio.gather(*(client.read(key, **read) for key in batch))
+        expiring.update(key for key, found in zip(batch, results, strict=True) if found.lease or found.kv is None)
+    return expiring
+
+
+def _show_rows(session: Session, rows: list[KeyValue], expiring: Container[bytes], keys_only: bool) -> None:
     """Print keys as one line of JSON each, as plain keys, or as a table."""
     if session.json:
         for kv in rows:
-            write_json(document(kv, keys_only=keys_only))
+            write_json(document(kv, keys_only=keys_only, expires=kv.key in expiring))
     elif rows:
         write_report([key_line(kv.key) for kv in rows] if keys_only else [key_table(rows)])
 
@@ -288,7 +308,8 @@ def range_(
     Use --revision or --at to list an earlier state.
 
     The default output is a table in which unprintable bytes are shown as \\xNN. With --json, each key is printed as one
-    line of JSON. However long the range is, its keys are one snapshot.
+    line of JSON. A key with a TTL or a lease then has the field "ttl_ms":"unknown", so that `ostraka load` does not
+    make it permanent. However long the range is, its keys are one snapshot.
 
     \b
     Examples:
@@ -339,13 +360,18 @@ def _show_range(
 
     async def listing(client: Client) -> None:
         rows: list[KeyValue] = []
-        found = client.range(**span, **read, limit=limit, keys_only=keys_only, sort_by=sort_by, descending=descending)
-        async for kv in found:
-            rows.append(kv)
-            if len(rows) == TABLE_ROWS:
-                _show_rows(session, rows, keys_only)
-                rows = []
-        _show_rows(session, rows, keys_only)
+        expiring: set[bytes] = set()
+        scan = client.range(**span, **read, limit=limit, keys_only=keys_only, sort_by=sort_by, descending=descending)
+        async for page in wire_pages(scan):
+            for stored, kv in zip(page, key_values(page), strict=True):
+                rows.append(kv)
+                if stored.lease:
+                    expiring.add(kv.key)
+                if len(rows) == TABLE_ROWS:
+                    _show_rows(session, rows, expiring, keys_only)
+                    rows.clear()
+                    expiring.clear()
+        _show_rows(session, rows, expiring, keys_only)
 
     session.run(listing)
 

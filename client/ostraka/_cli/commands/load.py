@@ -4,6 +4,7 @@ Both kinds of input become an iterator of records, which `store_records` sends t
 
     text or backup -> DeferredJobs -> _Reader (a thread) -> Writer (batches by shard) -> cluster
 
+A regular file is first read completely, so that a malformed one changes nothing.
 `DeferredJobs` sets the jobs of work queues aside, and a second pass writes them after all other keys.
 Before any put, the load may raise the *token floor*, which all later fencing tokens of the cluster exceed.
 """
@@ -22,10 +23,10 @@ import click
 
 from ostraka._cli import token_floor
 from ostraka._cli.backup_input import cut_options, selected_cut, verify_with_progress, warn_if_stale
-from ostraka._cli.backup_records import backup_records, require_prefix
+from ostraka._cli.backup_records import backup_keys, backup_records, require_prefix
 from ostraka._cli.exits import Exit
 from ostraka._cli.fences import Fences, fence_option
-from ostraka._cli.formats.input import Input, starts_with
+from ostraka._cli.formats.input import Input, peek, regular_offset
 from ostraka._cli.formats.reader import Format, Record, read_records
 from ostraka._cli.formats.records import BadFile
 from ostraka._cli.interrupts import in_daemon_thread
@@ -36,12 +37,11 @@ from ostraka._cli.output.files import is_stream
 from ostraka._cli.output.phrases import counted
 from ostraka._cli.output.progress import progress
 from ostraka._cli.parameters import FileType
-from ostraka._cli.queue_records import DeferredJobs
+from ostraka._cli.queue_records import DeferredJobs, OmittedJobs
 from ostraka._cli.session import Failure, Session, pass_session
 from ostraka._protocol.recipe_keys import is_holder_key
 from ostraka._util import presence
 from ostraka._util.clock import BootClock, Clock
-from ostraka._util.parsing.decoding import NotText
 from ostraka._util.unix_time import timestamp
 from ostraka.backup import _source as source
 from ostraka.backup._database import ETCD_MAGIC, ETCD_SNAPSHOT, MAGIC
@@ -53,6 +53,18 @@ lazy from ostraka.aio import Client
 # The limits on one page of the reader thread.
 PAGE_RECORDS = 1024
 PAGE_BYTES = 1 << 20
+
+_SPREADSHEET = "open it in a spreadsheet program, and save as CSV UTF-8"
+_COMPRESSED = "compressed: unpack it, for example with `{} FILE | ostraka load`"
+OTHER_FILES = {
+    ETCD_MAGIC: ETCD_SNAPSHOT,
+    b"PK\x03\x04": f"a workbook (.xlsx or .ods) or another ZIP archive: {_SPREADSHEET}",
+    b"\xd0\xcf\x11\xe0": f"a workbook (.xls) or another Office document: {_SPREADSHEET}",
+    b"\x1f\x8b": _COMPRESSED.format("gzip -dc"),
+    b"\x28\xb5\x2f\xfd": _COMPRESSED.format("zstd -dc"),
+    b"\xfd7zXZ": _COMPRESSED.format("xz -dc"),
+}
+"""Describes the files that users pass by mistake, by their first bytes."""
 
 OMISSION_LABELS = {Omission.CONFLICT: "has another value", Omission.UNKNOWN_EXPIRY: "unknown expiry"}
 
@@ -108,7 +120,7 @@ class LoadResult:
 @click.option(
     "--prefix",
     callback=lambda context, parameter, text: os.fsencode(text or ""),
-    help="Import only the keys with this prefix.",
+    help="Import only the keys with this prefix. Queues are left out, because finished jobs would run again.",
 )
 @cut_options
 @fence_option
@@ -131,22 +143,24 @@ def load(
     Keys that already exist are not changed. If any of them has another value, the command loads the rest, lists those
     keys on standard error, and exits with code 8. With --overwrite, it replaces them, and needs no permission to read.
 
-    A key that had a TTL or a lease whose end the input does not record is treated in the same way, because it would
-    never expire. That affects `dump --at` and the exports of etcd. With --drop-ttl, it is loaded as a permanent key.
+    If the input does not record when a key's TTL or lease ends, the key keeps its current expiry. If it no longer
+    exists, it is listed in the same way, because it would never expire. That affects `dump --at`, `range --json` and
+    the exports of etcd. With --drop-ttl, it is loaded as a permanent key.
 
     \b
     Formats:
       json    {"key":"k","value":"v"} objects, in sequence or in an array. Use
               key_base64 or value_base64 for data that is not valid UTF-8.
-              The output of `ostraka range --json` is also accepted, but has
-              no TTLs. A key with the field ttl_ms expires that long after it
-              is loaded.
+              The output of `ostraka range --json` is also accepted. A key with
+              the field ttl_ms expires that long after it is loaded.
       csv     A header row must name the columns key (or key_base64) and value
               (or value_base64).
       etcd    The output of `etcdctl get --prefix "" -w json`.
               The keys do not get the prefix of the etcd API; to load keys for
               etcd's clients, use `ostraka etcd import`.
       consul  The output of `consul kv export`. Flags are ignored.
+
+    A regular file is checked completely before anything is written. A pipe is loaded up to its first malformed record.
 
     A backup is always detected automatically, and is verified before anything is written. Its keys get new revisions,
     and keys that it lacks are not deleted. A key that had a lease is attached to that lease if it still exists, and
@@ -156,7 +170,9 @@ def load(
 
     The claims of running jobs, and the holders and waiters of semaphores, read-write locks and barriers, are skipped
     unless the input records their expiry, as a backup does. Those jobs are then delivered again. Jobs are written after
-    all other keys, and a job that already exists is not changed.
+    all other keys, and a job that already exists is not changed. The counter of a job id or a token is never lowered.
+    With --prefix, the command counts the jobs in the queues whose names have that prefix, and prints the prefix that
+    loads them.
 
     A write is retried after a temporary error, even if its outcome is unknown. With --overwrite, it may therefore
     increase the key's version twice. A load is not atomic: if it stops early, some records are already stored. Run it
@@ -174,12 +190,14 @@ def load(
     is_default = click.get_current_context().get_parameter_source("callers") is click.core.ParameterSource.DEFAULT
     writing = WriteOptions(None if is_default else callers, fence, overwrite)
 
-    is_snapshot, stream = starts_with(file, ETCD_MAGIC)
-    if is_snapshot:
-        raise click.ClickException(f"the input is {ETCD_SNAPSHOT}")
+    offset = regular_offset(file)
+    head, stream = peek(file, max(map(len, [MAGIC, *OTHER_FILES])))
+    for magic, description in OTHER_FILES.items():
+        if head.startswith(magic):
+            raise click.ClickException(f"the input is {description}")
 
-    is_backup, stream = starts_with(stream, MAGIC)
-    run = _Load(session, file, stream, writing, **options)
+    is_backup = head.startswith(MAGIC)
+    run = _Load(session, file, stream, offset, writing, **options)
     if not is_backup and (at is not None or cut is not None):
         raise click.UsageError(f"--at and --cut select a cut of a backup, but {_instead_of_backup(stream)}")
     try:
@@ -239,7 +257,7 @@ def _instead_of_backup(stream: BinaryIO) -> str:
     """Describe an input that is not a backup."""
     try:
         return "the input is not a backup" if Input(stream).first else "the input is empty"
-    except NotText as error:
+    except BadFile as error:
         return f"the input cannot be read: {error}"
 
 
@@ -251,6 +269,8 @@ class _Load:
     file: BinaryIO
     stream: BinaryIO
     """The contents of `file`, including the first bytes, which have already been read from it."""
+    offset: int | None
+    """The offset at which the contents of a regular `file` start, or None if they can be read only once."""
     writing: WriteOptions
     format: Format | None
     floor: int | None
@@ -260,25 +280,52 @@ class _Load:
 
     def load_text(self) -> LoadResult:
         """Load a dump, a CSV file or an export of another system."""
-        file = self.file
         path = self._path()
         floor = self.floor
         if floor is None and path:
             floor = token_floor.read(path)
 
+        stream = self.stream
+        size = None
+        if self.offset is not None:
+            size = os.fstat(self.file.fileno()).st_size - self.offset
+            if problem := self._first_problem(size):
+                return LoadResult(records=0, retries=0, seconds=0, problem=problem)
+            os.lseek(self.file.fileno(), self.offset, os.SEEK_SET)
+            stream = self.file
+
+        omitted = OmittedJobs(self.prefix)
+
+        def selected() -> Iterator[Record]:
+            for record in read_records(stream, self.format, note):
+                if record.key.startswith(self.prefix):
+                    yield record
+                else:
+                    omitted.add(record.key)
+
         async def loading(client: Client) -> LoadResult:
             if floor:
                 await token_floor.apply(client, floor, required=self.floor is not None)
-            size = os.fstat(file.fileno()).st_size if file.seekable() else None
             with progress("load", size, "bytes") as advance:
-                records = read_records(self.stream, self.format, note)
-                selected = (record for record in records if record.key.startswith(self.prefix))
-                return await self._store(client, selected, self.writing, advance)
+                return await self._store(client, selected(), self.writing, advance)
 
         done = self.session.run(loading)
+        omitted.report("load")
         if floor is None and done.is_native:
             note(token_floor.UNKNOWN)
         return done
+
+    def _first_problem(self, size: int) -> str | None:
+        """Read the whole text, which has `size` bytes, and describe its first malformed record, if any."""
+        checked_bytes = 0
+        with progress("check", size, "bytes") as advance:
+            try:
+                for record in read_records(self.stream, self.format, lambda warning: None):
+                    advance(record.end - checked_bytes)
+                    checked_bytes = record.end
+            except BadFile as error:
+                return str(error)
+        return None
 
     def load_backup(self, at: datetime | None, cut_number: int | None) -> LoadResult:
         """Verify a backup, and load the cut that --at or --cut selects."""
@@ -290,6 +337,10 @@ class _Load:
             note(f"Using cut {cut.number} of {backup.latest.number}, taken at {timestamp(cut.time_ms)}.")
             verify_with_progress(backup)
             warn_if_stale(cut)
+            omitted = OmittedJobs(self.prefix)
+            for key in backup_keys(backup, cut, omitted.prefixes):
+                omitted.add(key)
+            omitted.report("load")
             if self.prefix:
                 require_prefix(backup, cut, self.prefix)
             done = self.session.run(lambda client: self._load_cut(client, backup, cut))
@@ -371,7 +422,7 @@ class _Reader:
                 self.is_native |= record.is_native
                 if len(page) == PAGE_RECORDS or size >= PAGE_BYTES:
                     break
-        except (BadFile, NotText) as error:
+        except BadFile as error:
             self.problem = str(error)
         return page
 

@@ -1,12 +1,15 @@
 """Reads an input file or a pipe incrementally, and looks ahead in it to detect its format."""
 
 import io
+import os
 import select
+import stat
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import BinaryIO, TextIO
 
-from ostraka._util.parsing.decoding import decoded_pieces
+from ostraka._cli.formats.records import BadFile
+from ostraka._util.parsing.decoding import NotText, decoded_pieces
 
 READ_BYTES = 1 << 16
 READ_AHEAD_MAX = 1 << 20  # Limits the leading whitespace that is scanned to detect the format.
@@ -15,11 +18,11 @@ _BLANK = "\ufeff \t\r\n"  # Each of several concatenated files can have a byte-o
 
 
 class Input:
-    """The text of `file`, read incrementally. The constructor and the reads of `text` can raise NotText."""
+    """The text of `file`, read incrementally. The constructor and the reads of `text` can raise BadFile."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.bytes_read = 0
-        pieces = decoded_pieces(self._counted(_chunks(file)))
+        pieces = _text_of(self._counted(_chunks(file)))
 
         head = ""
         for piece in pieces:
@@ -39,15 +42,35 @@ class Input:
             yield chunk
 
 
-def starts_with(file: BinaryIO, magic: bytes) -> tuple[bool, BinaryIO]:
-    """Return whether a file or pipe starts with `magic`, and a stream that reads it from the start."""
+def peek(file: BinaryIO, size: int) -> tuple[bytes, BinaryIO]:
+    """Return at least the first `size` bytes of a file or pipe that has so many, and a stream with all its bytes."""
     chunks = _chunks(file)
     head = b""
     for chunk in chunks:
         head += chunk
-        if len(head) >= len(magic) or not magic.startswith(head):
+        if len(head) >= size:
             break
-    return head.startswith(magic), _stream(chain([head], chunks))
+    return head, _stream(chain([head], chunks))
+
+
+def regular_offset(file: BinaryIO) -> int | None:
+    """Return the offset of a regular file, from which it can be read again, or None for any other input."""
+    try:
+        descriptor = file.fileno()
+    except OSError:  # The stream has no file descriptor.
+        return None
+    return os.lseek(descriptor, 0, os.SEEK_CUR) if stat.S_ISREG(os.fstat(descriptor).st_mode) else None
+
+
+def _text_of(chunks: Iterable[bytes]) -> Iterator[str]:
+    try:
+        yield from decoded_pieces(chunks)
+    except NotText as error:
+        raise BadFile(
+            error.line,
+            f"the byte 0x{error.byte:02x} is not text in UTF-8, or in UTF-16 with a byte-order mark: convert the file "
+            "to UTF-8, or in a spreadsheet, save as CSV UTF-8",
+        ) from None
 
 
 def _chunks(file: BinaryIO) -> Iterator[bytes]:

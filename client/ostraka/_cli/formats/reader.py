@@ -50,8 +50,8 @@ class Record:
 def read_records(file: BinaryIO, format: Format | None, warn: Callable[[str], None]) -> Iterator[Record]:
     """Yield the records of `file`, reading it incrementally. If `format` is None, the format is detected.
 
-    `warn` is called with a warning if data is ignored. Raises BadFile on reaching the first malformed record, and
-    NotText on reaching the first block of the file that has invalid text.
+    `warn` is called with a warning if data is ignored. Raises BadFile on reaching the first malformed record, or
+    the first block of the file that has invalid text.
     """
     source = Input(file)
     if format is None and source.first not in ("", "{", "["):
@@ -68,6 +68,8 @@ def read_records(file: BinaryIO, format: Format | None, warn: Callable[[str], No
         for line, document in documents:
             is_native = format in (None, "json") and isinstance(document, dict) and not _is_consul(document)
             key, value = convert(document)
+            if not key:
+                raise BadRecord("the key is empty: give the record a key, or remove it")
             if _has_unknown_expiry(document):
                 yield Record(line, key, value, source.bytes_read, is_native, has_unknown_expiry=True)
             else:
@@ -77,7 +79,7 @@ def read_records(file: BinaryIO, format: Format | None, warn: Callable[[str], No
 
 
 def _has_unknown_expiry(document: object) -> bool:
-    """Return whether a record is marked by `dump`, or comes from etcd and has a lease."""
+    """Return whether a record is marked by `dump` or `range`, or comes from etcd and has a lease."""
     fields = document.document if isinstance(document, _EtcdRecord) else document
     return isinstance(fields, dict) and (fields.get(TTL_FIELD) == UNKNOWN_TTL or fields.get("lease", 0) not in (0, "0"))
 

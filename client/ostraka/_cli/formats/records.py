@@ -9,15 +9,21 @@ The record of a key that expires also has the field `ttl_ms`, which is the time 
 
 import base64
 import json
+import re
+from functools import partial
+from typing import BinaryIO
 
 FIELDS = ("key", "key_base64", "value", "value_base64")
 METADATA_FIELDS = ("create_revision", "mod_revision", "version")
 """Metadata fields that `range --json` prints and that are ignored when a record is loaded."""
-RECORD_START = b'{"key'
-"""The first bytes of every canonical record."""
 TTL_FIELD = "ttl_ms"
 UNKNOWN_TTL = "unknown"
 _KNOWN_FIELDS = frozenset((*FIELDS, *METADATA_FIELDS, TTL_FIELD))
+
+_STRING = rb'"(?:[^"\\]++|\\.)*+"'
+_CANONICAL = rb'\{"key(_base64)?":%b,"value(_base64)?":%b(,"ttl_ms":(\d+|"unknown"))?\}\r?\n?' % (_STRING, _STRING)
+_RECORD_START = b'{"key'
+_LINE_BYTES_MAX = 64 << 20  # A message to a node is limited to 8 MiB, and JSON may use six characters per byte.
 
 
 class BadRecord(ValueError):
@@ -55,6 +61,16 @@ def encode_record(key: bytes, value: bytes, ttl_ms: int | str | None = None) -> 
     if ttl_ms is not None:
         fields[TTL_FIELD] = ttl_ms
     return encode_json(fields) + b"\n"
+
+
+def is_dump(file: BinaryIO) -> bool:
+    """Read a file, and return whether all its lines are canonical records. A last, further one may be cut off."""
+    canonical = re.compile(_CANONICAL)
+    for index, line in enumerate(iter(partial(file.readline, _LINE_BYTES_MAX), b"")):
+        if not canonical.fullmatch(line):
+            is_last = not line.endswith(b"\n") and not file.read(1)
+            return index > 0 and is_last and _RECORD_START.startswith(line[: len(_RECORD_START)])
+    return True
 
 
 def record_of(document: object) -> tuple[bytes, bytes]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from ostraka._cli.formats.records import text_fields
+from ostraka._cli.formats.records import TTL_FIELD, UNKNOWN_TTL, text_fields
 from ostraka._cli.output.console import printable
 from ostraka._cli.output.printer import Table
 lazy from ostraka._protocol.values import KeyValue
@@ -10,13 +10,14 @@ lazy from ostraka._protocol.values import KeyValue
 COLUMNS = ("KEY", "VALUE", "VERSION", "MOD REVISION", "CREATE REVISION")
 
 
-def document(kv: KeyValue, *, keys_only: bool = False) -> dict[str, object]:
-    """Return the JSON representation of a key, its value and its metadata."""
+def document(kv: KeyValue, *, keys_only: bool = False, expires: bool = False) -> dict[str, object]:
+    """Return the JSON of a key, its value and its metadata. `expires` keeps `load` from making the key permanent."""
     return {
         **(text_fields(key=kv.key) if keys_only else text_fields(key=kv.key, value=kv.value)),
         "create_revision": kv.create_revision,
         "mod_revision": kv.mod_revision,
         "version": kv.version,
+        **({TTL_FIELD: UNKNOWN_TTL} if expires and not keys_only else {}),
     }
 
 

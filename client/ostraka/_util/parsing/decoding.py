@@ -6,13 +6,16 @@ import webencodings
 
 
 class NotText(ValueError):
-    """A file is neither UTF-8 nor UTF-16 with a byte-order mark. The error holds no part of it, which may be secret."""
+    """A file is neither UTF-8 nor UTF-16 with a byte-order mark. The message quotes nothing, as it may be secret."""
 
-    def __init__(self, line: int) -> None:
+    def __init__(self, line: int, byte: int) -> None:
         super().__init__(
             f"line {line} is not text in UTF-8, or in UTF-16 with a byte-order mark: save the file as UTF-8, or unpack "
             "it if it is compressed"
         )
+        self.line = line
+        self.byte = byte
+        """The first byte that is invalid."""
 
 
 def decoded(data: bytes) -> str:
@@ -26,6 +29,7 @@ def decoded_pieces(chunks: Iterable[bytes]) -> Iterator[str]:
     A NUL character counts as invalid, because binary files and UTF-16 without a mark can otherwise pass as UTF-8.
     """
     line = 1
+    byte = 0
     try:
         pieces, _ = webencodings.iter_decode(chunks, webencodings.UTF8, errors="strict")
         for piece in pieces:
@@ -38,4 +42,5 @@ def decoded_pieces(chunks: Iterable[bytes]) -> Iterator[str]:
             return
     except UnicodeDecodeError as error:
         line += error.object[: error.start].decode(error.encoding).count("\n")
-    raise NotText(line)  # The decoder's error contains the data, so it must not become the context of this one.
+        byte = error.object[error.start]
+    raise NotText(line, byte)  # The decoder's error contains the data, so it must not become the context of this one.

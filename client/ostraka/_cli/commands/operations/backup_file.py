@@ -27,14 +27,14 @@ from ostraka._cli.backup_input import (
 )
 from ostraka._cli.formats.records import text_field, text_fields
 from ostraka._cli.output import phrases
-from ostraka._cli.output.console import printable, write, write_json, write_table
+from ostraka._cli.output.console import printable, warn, write, write_json, write_table
 from ostraka._cli.output.phrases import counted
 from ostraka._cli.output.printer import Report, Table
 from ostraka._cli.session import Session, pass_session
 from ostraka._protocol.position import Position
 from ostraka._util.clock import SystemWallClock
 from ostraka._util.unix_time import timestamp
-from ostraka.backup.errors import BackupFileError
+from ostraka.backup.errors import BackupDamaged, BackupFileError
 from ostraka.v1.common_pb2 import Position as Wire
 lazy from ostraka.backup.model import Cut
 lazy from ostraka.backup.query import InvalidQuery, Page, Value
@@ -42,6 +42,8 @@ lazy from ostraka.backup.query import query as run_query
 lazy from ostraka.backup.reader import BackupReader
 
 LISTED_CUTS = 10
+LARGE_FILE_BYTES = 16 << 20
+"""The size from which a query shows the progress of its verification."""
 
 # Spreadsheets skip leading whitespace, and some accept the full-width forms of these signs.
 _FORMULA_START = re.compile(r"\s*[-+=@\uff0d\uff0b\uff1d\uff20]")
@@ -167,6 +169,7 @@ def _info_report(backup: BackupReader, selected: Cut, listed: Iterable[Cut], omi
 @click.argument("sql")
 @click.option("--csv", "as_csv", is_flag=True, help="Print the result as CSV with a header row.")
 @click.option("--raw", is_flag=True, help="With --csv, do not mark cells that a spreadsheet would run as formulas.")
+@click.option("--no-verify", is_flag=True, help="Do not verify FILE first. A damaged file can then give wrong values.")
 @click.option(
     "--param",
     "-p",
@@ -178,11 +181,18 @@ def _info_report(backup: BackupReader, selected: Cut, listed: Iterable[Cut], omi
 )
 @pass_session
 def query(
-    session: Session, file: Path, sql: str, as_csv: bool, raw: bool, parameters: tuple[tuple[str, str], ...]
+    session: Session,
+    file: Path,
+    sql: str,
+    as_csv: bool,
+    raw: bool,
+    no_verify: bool,
+    parameters: tuple[tuple[str, str], ...],
 ) -> None:
     """Run a read-only SQL statement on a backup.
 
-    A backup is a SQLite database. The statement can change neither FILE nor any other file.
+    A backup is a SQLite database. The statement can change neither FILE nor any other file. FILE is first checked
+    as by `ostraka backup verify`, which reads all of it.
 
     \b
     Tables and views:
@@ -197,7 +207,9 @@ def query(
 
     With --json, each row is one line, and data that is not valid UTF-8 is encoded in base64 under NAME_base64. With
     --csv, text that starts with =, +, - or @ gets a leading apostrophe unless it is a number, so that a spreadsheet
-    does not run it as a formula. Add --raw if a program such as `ostraka load` reads the output.
+    does not run it as a formula. A warning counts those cells. If a program such as `ostraka load` reads the output,
+    add --raw, or use --json, which also preserves binary data. A result does not record when its keys expire, so copy
+    such keys with `ostraka load FILE --prefix PREFIX` instead.
 
     \b
     Examples:
@@ -211,16 +223,23 @@ def query(
         raise click.UsageError("--raw needs --csv")
     require_sqlite_utils()
 
-    try:
-        with opened_backup(file) as backup, closing(run_query(backup, sql, dict(parameters))) as pages:
-            if as_csv:
-                _write_csv(pages, raw=raw)
-            elif session.json:
-                _write_json_lines(pages)
-            else:
-                _write_tables(pages)
-    except InvalidQuery as error:
-        raise click.ClickException(printable(str(error))) from error
+    with opened_backup(file) as backup:
+        try:
+            if not no_verify and backup.size_bytes >= LARGE_FILE_BYTES:
+                verify_with_progress(backup)
+            with closing(run_query(backup, sql, dict(parameters), verify=not no_verify)) as pages:
+                if as_csv:
+                    _write_csv(pages, raw=raw)
+                elif session.json:
+                    _write_json_lines(pages)
+                else:
+                    _write_tables(pages)
+        except InvalidQuery as error:
+            raise click.ClickException(printable(str(error))) from error
+        except BackupDamaged as error:
+            if no_verify:
+                raise
+            raise BackupDamaged(f"{error}. To query it anyway, add --no-verify") from error
 
 
 def _write_tables(pages: Iterator[Page]) -> None:
@@ -237,13 +256,17 @@ def _escaped(value: Value) -> object:
 
 def _write_csv(pages: Iterator[Page], *, raw: bool) -> None:
     is_terminal = sys.stdout.isatty()
+    marked_cells = 0
 
     def cell(value: Value) -> object:
+        nonlocal marked_cells
         if not isinstance(value, bytes):
             return value
         text = printable(value) if is_terminal else value.decode(errors="surrogateescape")
-        is_formula = _FORMULA_START.match(text) and not _NUMBER.fullmatch(text)
-        return f"'{text}" if is_formula and not raw else text
+        if raw or not _FORMULA_START.match(text) or _NUMBER.fullmatch(text):
+            return text
+        marked_cells += 1
+        return f"'{text}"
 
     for number, (columns, rows) in enumerate(pages):
         text = io.StringIO()
@@ -252,6 +275,12 @@ def _write_csv(pages: Iterator[Page], *, raw: bool) -> None:
             writer.writerow(cell(name.encode()) for name in columns)
         writer.writerows(map(cell, row) for row in rows)
         write(text.getvalue().encode(errors="surrogateescape"))
+
+    if marked_cells:
+        warn(
+            f"added a leading apostrophe to {counted(marked_cells, 'cell')} that a spreadsheet would run as a formula; "
+            "for the exact values, as `ostraka load` needs them, add --raw or use --json"
+        )
 
 
 def _write_json_lines(pages: Iterator[Page]) -> None:
