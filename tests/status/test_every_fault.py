@@ -196,3 +196,37 @@ def test_a_partition_of_five_nodes_leaves_every_shard_a_quorum_on_one_side(minor
         cluster.wires.calm()
 
     run(scenario, size=5, placement=Placement(replicas=3))
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("node", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("fault", ["isolated", "deaf", "restarted"])
+def test_no_page_blames_the_others_from_the_moment_of_its_own_fault(fault: str, node: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await sharded(cluster, ["m"])
+        hosts = [cluster.must_lead, *cluster.followers]
+        host = hosts[node]
+        if fault == "restarted":
+            host.kill()
+            await cluster.sleep(SETTLED_S)
+            host.start()
+        else:
+            inject(cluster, Fault(fault, (node,)), hosts)
+
+        # The requests overlap, and are more frequent in the first second, in which a node starts.
+        requests = []
+        for pause_s in [0.01] * 20 + [0.05] * 16 + [0.25] * int(4 * SETTLED_S):
+            await cluster.sleep(pause_s)
+            own = host.up.node
+            requests.append(host.process.start(Overview(own.status, own.rpcs, host.process.clock).document()))
+
+        for request in requests:
+            page = await request
+            text = " ".join(page["problems"])
+            assert not re.search(r"no leader\. |not formed|It reports: \.|link to \.|Start it|1 of 3 replicas", text)
+            assert "unavailable" not in [group["state"] for group in page["placement"]["groups"]], text
+            assert page["is_cut_off"] or page["is_starting"] or all(shard["leader"] for shard in page["shards"]), text
+        assert page["is_cut_off"] == (fault != "restarted") == bool(page["problems"])
+        cluster.wires.calm()
+
+    run(scenario)

@@ -123,9 +123,11 @@ def test_a_connected_node_that_stays_silent_after_its_start_is_unreachable() -> 
 
 
 @pytest.mark.deep
-def test_a_cluster_that_is_not_formed_says_so() -> None:
+@pytest.mark.parametrize(("cluster", "state"), [(0, "has not formed or joined a cluster yet"), (7, "is starting")])
+def test_a_node_that_does_not_serve_yet_says_why(monkeypatch: pytest.MonkeyPatch, cluster: int, state: str) -> None:
+    monkeypatch.setattr("ostraka_server.status.node_status.cluster_id", lambda members: cluster)
     found = document(MeteredNode())
-    assert "The cluster is not formed yet." in found["problems"]
+    assert found["problems"][0].startswith(f"n1 {state}, so it does not know") and found["is_starting"]
     assert found["shards"] == []
 
 

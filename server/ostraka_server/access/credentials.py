@@ -51,10 +51,12 @@ class Credentials:
         token = header[len(SCHEME) :]
         if len(authorization) > 1:
             self.flaw = "the request has several `authorization` headers: send exactly one"
-        elif not has_scheme or not tokens.is_well_formed(token):
+        elif not has_scheme:
             self.flaw = (
                 "the `authorization` header is malformed: send `Bearer TOKEN`, with a token from `ostraka token create`"
             )
+        elif not tokens.is_well_formed(token):
+            self.flaw = "the token is malformed: copy the whole token that `ostraka token create` has printed"
         elif not is_private and not peer.rpartition(":")[0]:  # Without a host, it may have been a loopback address.
             self.flaw = "the client's address is unknown, probably because it has disconnected: connect again"
         elif not is_private:

@@ -7,7 +7,6 @@ visit. Requests that arrive close together share one poll, which bounds the load
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from heapq import nlargest
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
@@ -15,7 +14,7 @@ from urllib.parse import quote
 from ostraka._protocol.health import reports
 from ostraka._protocol.health.links import list_links
 from ostraka._protocol.health.survey import Survey
-from ostraka._protocol.health.verdict import Health, Verdict, verdict_at_cut_off_node, verdict_of
+from ostraka._protocol.health.verdict import Health, Verdict, verdict_at_uninformed_node, verdict_of
 from ostraka._transport import STATUS, Transport, TransportError
 from ostraka._transport.identity import OneCluster
 from ostraka._util.background import Background
@@ -92,11 +91,13 @@ class Overview:
             | {"page": f"{scheme}://{member.http_address}/" if member.http_address else None}
             for member in members
         ]
-        report = _as_far_as_known(survey)
+        is_starting = not is_removed and not self._status.knows_other_nodes
+        report = _as_far_as_known(survey, is_starting=is_starting)
         return {
             "cluster": self._status.cluster_name,
             "node": self._status.name,
             "is_cut_off": not is_removed and self._is_cut_off(survey),
+            "is_starting": is_starting,
             "problems": list(verdict.problems),
             "warnings": list(verdict.warnings),
             "nodes": nodes,
@@ -153,11 +154,13 @@ class Overview:
         if self._status.is_removed:
             removed = "This node was removed from the cluster. Open the status page of another node."
             return Verdict(Health.UNAVAILABLE, "", [removed])
-        if self._status.serving() is None:
-            verdict = verdict_of(survey)
-            return replace(verdict, problems=[*verdict.problems, "The cluster is not formed yet."])
-
-        return verdict_at_cut_off_node(survey) if self._is_cut_off(survey) else verdict_of(survey)
+        if not self._status.header.cluster:
+            return verdict_at_uninformed_node(survey, "has not formed or joined a cluster yet")
+        if self._is_cut_off(survey):
+            return verdict_at_uninformed_node(survey, "is cut off from a majority of the nodes")
+        if not self._status.knows_other_nodes:
+            return verdict_at_uninformed_node(survey, "is starting")
+        return verdict_of(survey)
 
     def _is_cut_off(self, survey: Survey) -> bool:
         """Return whether this node cannot learn the state of the cluster, not even through a relay."""
@@ -224,13 +227,13 @@ def mode_name(mode: AccessMode.ValueType) -> str:
     return AccessMode.Name(mode).removeprefix("ACCESS_").lower()
 
 
-def _as_far_as_known(survey: Survey) -> NodesResponse:
-    """Return the Nodes report without the conclusions that only follow from this node's missing links."""
+def _as_far_as_known(survey: Survey, *, is_starting: bool) -> NodesResponse:
+    """Return the Nodes report without the conclusions that only follow from this node's missing links or notices."""
     report = NodesResponse()
     report.CopyFrom(survey.report)
     del report.shards[:]
-    report.shards.extend(survey.placements)
-    if survey.is_reporter_cut_off:
+    report.shards.extend(() if is_starting else survey.placements)
+    if is_starting or survey.is_reporter_cut_off:
         report.ClearField("moves")
         report.ClearField("suspended")
 

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shlex
 import subprocess
 from base64 import b64encode
 from contextlib import ExitStack, closing
@@ -12,6 +13,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from random import Random
 from threading import Thread
+from urllib.parse import quote
 
 import pytest
 from selenium.webdriver import ActionChains
@@ -261,7 +263,7 @@ def test_a_queue_lists_its_jobs_in_pages_and_a_failed_job_has_its_value_attempts
     queue = client.queue("reports")
     queue.put_many([json.dumps({"month": number}) for number in range(1, 31)])
     queue.put("later", delay=3600)
-    queue.take().fail("KeyError: 'total'")
+    queue.take().fail("Traceback\nKeyError: 'total'")
 
     with queue.take():
         viewer.open("data#queue=reports")
@@ -278,7 +280,7 @@ def test_a_queue_lists_its_jobs_in_pages_and_a_failed_job_has_its_value_attempts
         viewer.sees("KeyError")
         viewer.chooses("1")
         viewer.sees('"month": 1', "[data-key=content]")
-        viewer.sees("KeyError: 'total'", "[data-key=error]")
+        viewer.sees("Traceback\nKeyError: 'total'", "[data-key=error]")
         assert viewer.text("#totals").split("\n")[:4] == ["State", "failed", "Attempts", "1"]
 
 
@@ -335,6 +337,48 @@ def test_a_copied_command_fails_if_the_key_has_changed(viewer, client, cluster, 
     assert client.get("contested").text == "theirs"
 
 
+def test_the_commands_keep_the_revision_that_was_shown_until_the_viewer_accepts_another(viewer, client, tmp_path):
+    (tmp_path / "FILE").write_text("mine")
+    seen = client.put("shared", "old").revision
+    viewer.open("data#key=shared")
+    viewer.sees("old", "pre")
+    theirs = client.put("shared", "theirs").revision
+    viewer.sees(f"This key has changed since revision {seen}")
+    viewer.chooses("Hex")
+    viewer.sees("000000", "pre")
+    viewer.chooses("Copy ostraka")
+    viewer.runs_copied_command(code=8, directory=tmp_path)
+
+    viewer.open(f"data#key=shared&revision={seen}")
+    viewer.sees(f"put --if-revision {seen} ")
+    viewer.chooses(f"Accept revision {theirs}")
+    viewer.sees(f"put --if-revision {theirs} ")
+    assert "has changed" not in viewer.text()
+    viewer.types(Keys.ENTER)  # The focus has moved to the first command.
+    viewer.runs_copied_command(directory=tmp_path)
+    assert client.get("shared").text == "mine"
+
+
+def test_a_difference_shows_the_whitespace_at_the_end_of_a_line(viewer, client):
+    client.put("spaces", "a b\nc\nd")
+    client.put("spaces", "a b \t\nc\r\nd")
+    viewer.open("data#key=spaces")
+    viewer.sees("+ a b\u00b7\u2192\n+ c\\r", "ins")
+
+
+def test_the_next_page_of_a_lower_list_stays_in_view(viewer, client):
+    queue = client.queue("paged")
+    queue.put_many(["now"] * 20)
+    for _ in range(45):
+        queue.put("later", delay=3600)
+    viewer.open("data#queue=paged")
+    viewer.sees("Next page", "[data-key=delayed]")
+    viewer.chooses("Next page")
+    viewer.sees("Previous page", "[data-key=delayed]")
+    top = "return document.querySelector('[data-key=delayed]').getBoundingClientRect().top"
+    assert -1 <= viewer.window.execute_script(top) < viewer.window.execute_script("return innerHeight") / 2
+
+
 def test_wide_spaces_and_joiners_are_text_but_overrides_are_escaped(viewer, client):
     ordinary = "a\u3000b\u200cc \U0001f468\u200d\U0001f469\u200d\U0001f467"
     client.put(f"text/{ordinary}\u202e", json.dumps(f"{ordinary}\u202e"))
@@ -356,6 +400,14 @@ def test_a_search_stays_in_the_open_folder(viewer, client):
         viewer.searches(typed)
         viewer.sees(f"users/{found[0]}", "[data-key=title]")
         assert viewer.column("entries", 1) == found
+
+    client.put("guests/a b", "")
+    for typed, key in (("17", "users/17"), ("170", "users/170"), ("guests/a b", "guests/a b")):
+        field = viewer.window.find_element(By.ID, "name")
+        field.clear()
+        field.send_keys(typed)
+        viewer.chooses("Open key")
+        viewer.sees(f"--file FILE {shlex.quote(key)}\n", "[data-key=commands]")
 
     colors = "return [getComputedStyle(byId('name'), '::placeholder').color, getComputedStyle(byId('scope')).color]"
     placeholder, label = viewer.window.execute_script(colors)
@@ -394,12 +446,15 @@ def test_back_and_reload_keep_the_position_and_a_list_has_a_previous_page(viewer
         ("election", "ada", "bo cy di"),
         ("semaphore", "ada bo", "cy di"),
         ("read-write lock", "ada bo", "cy di"),
+        ("barrier", "", "ada bo cy di"),
     ],
 )
 def test_the_holders_and_the_waiters_are_shown_in_order(viewer, cluster, kind, holders, waiters):
     name = f"{kind}/{MARKUP}"
 
     async def contend(client, label):
+        if kind == "barrier":
+            await client.barrier(name, 5, label=label).wait()
         rwlock = client.rwlock(name, label=label)
         contenders = {
             "lock": lambda: client.lock(name, label=label),
@@ -432,6 +487,13 @@ def test_the_holders_and_the_waiters_are_shown_in_order(viewer, cluster, kind, h
                 task.cancel()
 
     def investigate():
+        viewer.open("")
+        viewer.sees(f"{len(holders.split())} held, {len(waiters.split())} waiting.", "#locks-count")
+        assert viewer.text("#locks").count(MARKUP) == 1
+        viewer.open(f"locks#lock={quote(name)}")
+        viewer.sees(kind, "#totals")
+        assert "(" not in viewer.text("[data-key=waiters]") or kind == "read-write lock"
+
         viewer.open("")
         viewer.chooses("Locks")
         viewer.sees(name, "tbody")
@@ -499,6 +561,8 @@ def test_with_access_control_a_user_sees_only_its_own_data(viewer, client):
         assert viewer.window.title == "Ostraka"
         viewer.types("x" * 40, Keys.ENTER)
         viewer.sees("The token was not accepted")
+        viewer.types("too-short", Keys.ENTER)
+        viewer.sees("the token is malformed")
         viewer.types(token, Keys.ENTER)
         viewer.sees("tea")
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import signal
 import urllib.request
 from collections.abc import Iterator
@@ -101,6 +102,42 @@ def test_a_node_that_is_cut_off_does_not_judge_the_others_and_links_to_them(tmp_
     async def has_inferred_a_failure(url: str) -> bool:
         with urllib.request.urlopen(f"{url}status.json") as response:
             return b"n2 is down" in response.read()
+
+    asyncio.run(scenario())
+
+
+RECORD_VERDICTS = """
+window.verdicts = new Set();
+const record = () => verdicts.add(`${byId("summary").innerText} ${byId("totals").innerText}`);
+new MutationObserver(record).observe(document.body, { subtree: true, childList: true, characterData: true });
+setInterval(() => nextRefresh !== null && refresh(), 100);
+"""
+
+
+def test_no_response_blames_the_others_from_the_moment_of_a_cut_or_a_restart(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with running(tmp_path / "cluster") as cluster:
+            with browser(tmp_path / "profile") as page:
+                page.get(address(cluster, "n3"))
+                await until_shown(page, "Healthy: 3 of 3 nodes are serving")
+                page.execute_script(RECORD_VERDICTS)
+
+                cluster["n3"].kill()
+                await until_shown(page, "This node is not responding.")
+                cluster["n3"].start()
+                await until_shown(page, "Healthy: 3 of 3 nodes are serving")
+                assert not re.search(r"not formed|It reports: \.", page.execute_script("return [...verdicts].join()"))
+
+                # To n3, frozen nodes look like a cut network.
+                page.execute_script("verdicts.clear()")
+                for name in ("n1", "n2"):
+                    cluster[name].signal(signal.SIGSTOP)
+                await until_shown(page, "0 up, 0 busy, 2 down")
+                verdicts = page.execute_script("return [...verdicts].join()")
+                for name in ("n1", "n2"):
+                    cluster[name].signal(signal.SIGCONT)
+                assert "n3 is cut off" in verdicts
+                assert not re.search(r"0 of 1|has no leader|Start it", verdicts)
 
     asyncio.run(scenario())
 

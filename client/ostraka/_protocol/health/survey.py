@@ -116,7 +116,16 @@ class Survey:
 
     def is_cut_off(self, status: StatusResponse) -> bool:
         """Return whether a node lacks links to a majority of the nodes that vote. A sole node lists no links."""
-        return bool(status.links) and 2 * len(linked_nodes(status) & self._voting_nodes) <= len(self._voting_nodes)
+        return bool(status.links) and 2 * len(self.contacts_of(status) & self._voting_nodes) <= len(self._voting_nodes)
+
+    def contacts_of(self, status: StatusResponse) -> set[str]:
+        """Return a node's name and those of its linked nodes.
+
+        A link counts as up for several seconds after it has failed. If a node has made the requests, which would also
+        have taken a relay, only the nodes that have responded to them count.
+        """
+        linked = linked_nodes(status)
+        return linked & self._responding_nodes() if self.is_by_node else linked
 
     @cached_property
     def _voting_nodes(self) -> set[str]:

@@ -119,19 +119,19 @@ def verdict_of(survey: Survey) -> Verdict:
     return Verdict(Health.DEGRADED if problems else Health.HEALTHY, summary, problems, warnings)
 
 
-def verdict_at_cut_off_node(survey: Survey) -> Verdict:
-    """Return the verdict of the node that has listed the members, for its status page while it is cut off.
+def verdict_at_uninformed_node(survey: Survey, state: str) -> Verdict:
+    """Return the verdict for the status page of the node that has listed the members, if it cannot judge the others.
 
-    Such a node cannot distinguish a failure of the majority from a failure of its own network.
+    `state` follows the node's name, and says why. A node that is cut off, for example, cannot distinguish a failure of
+    the majority from a failure of its own network.
     """
     node = survey.members.header.node
     problems = [
-        f"{node} is cut off from a majority of the nodes, so it does not know the state of the cluster. "
-        + _ASK_ELSEWHERE,
+        f"{node} {state}, so it does not know the state of the cluster. {_ASK_ELSEWHERE}",
         *_reported(survey, warning=False),
         *(f"{each.outcome.node} {_describe_fault(survey, each)}." for each in _unexplained_faults(survey)),
     ]
-    return Verdict(Health.UNAVAILABLE, f"{node} is cut off", problems, _reported(survey, warning=True))
+    return Verdict(Health.UNAVAILABLE, f"{node} {state}", problems, _reported(survey, warning=True))
 
 
 def verdict_without_survey(error: OstrakaError) -> Verdict:
@@ -268,8 +268,10 @@ def _describe_fault(survey: Survey, finding: Finding) -> str:
         return "is not ready, because it is copying data"
 
     if survey.is_cut_off(status) and status.replicas:
-        unlinked = ", ".join(link.node for link in status.links if not link.up)
+        unlinked = ", ".join(link.node for link in status.links if link.node not in survey.contacts_of(status))
         return f"is not ready, because it is cut off from a majority: it has no link to {unlinked}"
+    if not status.unready_reasons:  # A node has reasons only once it serves.
+        return "is not ready, because it is starting"
     return f"is not ready. It reports: {'; '.join(status.unready_reasons)}"
 
 

@@ -4,20 +4,26 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from heapq import nlargest
 from http import HTTPStatus
-from typing import Final
+from typing import Any, Final
 
 from ostraka._protocol.top import top_document
 from ostraka._transport import STATUS
+from ostraka._util.clock import Clock
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka.v1.top_pb2 import TopRequest
 from ostraka_server.access.guard import ClientCaller, Guard
 from ostraka_server.activity.records import printable
+from ostraka_server.api.http.browser.locks import with_recipes
+from ostraka_server.api.http.browser.reader import GatewayReader
 from ostraka_server.api.http.page_server import Handler, Restricted
 from ostraka_server.api.http.pages import access_of, caller_of, error_page, html_page, json_page, static_file
 from ostraka_server.api.http.server import Exchange, Page
+from ostraka_server.calls.call import NODE
 from ostraka_server.events.kinds import redact
 from ostraka_server.events.log import NoStore
 from ostraka_server.events.recorder import Recorder
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.status.overview import Overview
 from ostraka_server.status.top import ClusterTop
 
 _FILES: Final = ("status.css", "common.js", "map.js", "status.js")
@@ -29,6 +35,16 @@ EVENTS_PER_KIND = 5
 """Keeps frequent kinds of events from hiding the others."""
 
 TOP_ROWS: Final = 5
+
+RECIPES_S: Final = 0.5
+"""The time for reading the holders and waiters of the recipes."""
+
+
+async def status_document(overview: Overview, gateway: Gateway, clock: Clock) -> dict[str, Any]:
+    """Return the part of /status.json that is the same for every viewer."""
+    document: dict[str, Any] = await overview.document()
+    reader = GatewayReader(gateway, NODE, clock, RECIPES_S)
+    return document | {"locks": await with_recipes(reader, document["locks"])}
 
 
 def status_page(

@@ -43,9 +43,11 @@ async def folder_document(
     unsized = [entry.key for entry in keys if _tag(entry.key, entry.mod_revision) not in sized]
     sizes = await _sizes(reader, unsized, listing.position)
     ttls_ms = await _ttls_ms(reader, keys)
+    partial_name = prefix.split(delimiter)[-1]
 
     def describe(entry: ListEntry) -> Document:
-        document = name_of(entry.key.removeprefix(prefix)) | {"is_folder": entry.is_folder}
+        rest = entry.key.removeprefix(prefix)
+        document = name_of(partial_name + rest) | {"id": quote(rest), "is_folder": entry.is_folder}
         if entry.is_folder:
             return document
         return document | {

@@ -6,13 +6,14 @@ The viewer needs only the permission `monitor`, so no document contains the valu
 import heapq
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import takewhile
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from ostraka._protocol.key_ranges import prefix_end
-from ostraka._protocol.recipe_keys import ROOT
+from ostraka._protocol.recipe_keys import LINE_KINDS, ROOT, Family, prefix_of_names
 from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest
@@ -21,7 +22,7 @@ from ostraka_server.activity.records import printable
 from ostraka_server.api.http.browser.reader import GatewayReader
 from ostraka_server.api.http.browser.text import Document, name_of
 from ostraka_server.calls.errors import RequestFailed, invalid
-from ostraka_server.status.locks import client_name
+from ostraka_server.status.locks import LOCKS_MAX, client_name
 
 PAGE_LOCKS: Final = 50
 READ_ITEMS: Final = 250
@@ -30,7 +31,7 @@ SHOWN_MAX: Final = 100
 """The number of holders and of waiters that are named. The description of a lock has no more."""
 LISTED_HOLDERS: Final = 3
 
-_LINE: Final = re.compile(ROOT + rb"(semaphore|rwlock|barrier)/([^/]+)/line/")
+_LINE: Final = re.compile(b"%b(%b)/([^/]+)/%b" % (ROOT, b"|".join(LINE_KINDS), Family.CONTENDERS.start))
 """The prefix of a recipe's contenders. Each has a key and a lock with the same name."""
 _LIMIT: Final = re.compile(rb"limit=(\d{1,18})")
 _KINDS: Final = {b"semaphore": "semaphore", b"rwlock": "read-write lock", b"barrier": "barrier"}
@@ -62,11 +63,14 @@ def subject_of(lock_name: bytes) -> Subject:
     return Subject(line[0], unquote_to_bytes(line[2]), _KINDS[line[1]])
 
 
-async def locks_document(reader: GatewayReader, search: bytes, after: bytes) -> Document:
-    """List one page of the locks and recipes that are in use, and whose names contain `search`."""
+async def locks_document(reader: GatewayReader, search: bytes, after: bytes, prefix: bytes = b"") -> dict[str, Any]:
+    """List one page of the locks and recipes that are in use, and whose names contain `search`.
+
+    Only the locks with `prefix` are examined.
+    """
     rows: list[Document] = []
     while True:
-        page = await _locks(reader, b"", after)
+        page = await _locks(reader, prefix, after)
         for info in page.locks:
             if info.name <= after:  # It belongs to the recipe that was just passed.
                 continue
@@ -87,7 +91,7 @@ async def locks_document(reader: GatewayReader, search: bytes, after: bytes) -> 
 
 
 async def lock_document(reader: GatewayReader, name: bytes) -> Document:
-    """Describe one lock or recipe, with its holders and its waiters."""
+    """Describe one lock or recipe, with its holders and its waiters. If a lock is free, a recipe may have its name."""
     if not name:
         raise RequestFailed(invalid("the name of a lock must not be empty"))
 
@@ -97,8 +101,54 @@ async def lock_document(reader: GatewayReader, name: bytes) -> Document:
     else:
         found = (await reader.read(Command(locks=LocksRequest(name=name)))).locks.locks
         contenders = _of_lock(found[0] if found else LockInfo())
+        if not contenders.holders:
+            subject, contenders = await _recipe_in_use(reader, name) or (subject, contenders)
     named = {"holders": contenders.holders[:SHOWN_MAX], "waiters": contenders.waiters[:SHOWN_MAX]}
     return _summary(subject, contenders) | named
+
+
+async def _recipe_in_use(reader: GatewayReader, name: bytes) -> tuple[Subject, _Contenders] | None:
+    for kind in LINE_KINDS:
+        subject = subject_of(b"%b/%b" % (prefix_of_names(kind, name), Family.CONTENDERS.start))
+        contenders = await _line(reader, subject)
+        if contenders.holders or contenders.waiters:
+            return subject, contenders
+    return None
+
+
+async def with_recipes(reader: GatewayReader, locks: Mapping[str, Any]) -> Document:
+    """Return the status page's summary of `locks`, with each recipe as the list of locks describes it.
+
+    The summary comes from the tables of the replicas, in which every contender of a recipe holds a lock of its own.
+    """
+    recipes: list[dict[str, Any]] = []
+    after: str | None = "" if locks["held"] else None
+    with suppress(RequestFailed):  # The status page must work during an outage.
+        while after is not None and not reader.is_late:
+            page = await locks_document(reader, b"", unquote_to_bytes(after), ROOT)
+            recipes += (row for row in page["locks"] if row["is_recipe"])
+            after = page["next"]
+
+    rows = [row for row in locks["list"] if not subject_of(unquote_to_bytes(row["id"])).recipe]
+    if len(locks["list"]) == locks["held"] and after is None:
+        plain = len(rows)
+    else:  # The two sources were read at different times, so this is approximate while lines change.
+        plain = max(len(rows), locks["held"] - sum(row["holding"] + row["waiting"] for row in recipes))
+
+    rows += map(_status_row, recipes)
+    return {
+        **locks,
+        "held": plain + sum(row["holding"] for row in recipes),
+        "waiting": locks["waiting"] + sum(row["waiting"] for row in recipes),
+        "list": heapq.nlargest(LOCKS_MAX, rows, key=lambda row: (row["waiting"], row["held_ms"])),
+        "omits_recipes": after is not None,
+    }
+
+
+def _status_row(recipe: Mapping[str, Any]) -> Document:
+    first = recipe["holders"][0] if recipe["holders"] else {"name": "", "ms": 0}
+    same = {field: recipe[field] for field in ("id", "kind", "holding", "waiting")}
+    return same | {"name": recipe["text"], "holder": first["name"], "held_ms": first["ms"]}
 
 
 def _summary(subject: Subject, contenders: _Contenders) -> Document:
@@ -138,13 +188,18 @@ async def _line(reader: GatewayReader, subject: Subject) -> _Contenders:
             by_shard[reader.shard_end(row.key)].append(row)
     line = list(heapq.merge(*by_shard.values(), key=lambda row: -owners[row.key].held_ms))
 
-    roles = [row.key.removeprefix(subject.address).rpartition(b"-")[0].decode("ascii", "replace") for row in line]
+    roles = [_role(row.key.removeprefix(subject.address)) for row in line]
     contenders = [
         _contender(owners[row.key], owners[row.key].held_ms, role) for row, role in zip(line, roles, strict=True)
     ]
     holding = _holding(subject.recipe, line[0].value, roles) if line else 0
     waiters = contenders[holding:]
     return _Contenders(subject.recipe, contenders[:holding], waiters, len(waiters))
+
+
+def _role(name: bytes) -> str:
+    """Return the side of a read-write lock with which a contender's name begins, or "" for another recipe."""
+    return next((role for role in ("read", "write") if name.startswith(f"{role}-".encode())), "")
 
 
 def _holding(recipe: str, terms: bytes, roles: Sequence[str]) -> int:

@@ -43,16 +43,18 @@ class GatewayReader:
     A read raises Compacted if its revision is no longer retained, and RequestFailed for any other error.
     """
 
-    def __init__(self, gateway: Gateway, caller: Caller, clock: Clock) -> None:
+    def __init__(self, gateway: Gateway, caller: Caller, clock: Clock, limit_s: float = REQUEST_S) -> None:
+        """`limit_s` is the time after which all reads fail."""
         self._gateway = gateway
         self._caller = caller
         self._clock = clock
         self._began = clock.now()
+        self._deadline = self._began + limit_s
 
     @property
     def is_late(self) -> bool:
         """Whether a list should end now, and leave the rest to its next page."""
-        return self._clock.now() >= self._began + PAGE_S
+        return self._clock.now() >= min(self._began + PAGE_S, self._deadline)
 
     def shard_end(self, key: bytes) -> bytes | None:
         """Return the end of the key's shard, or None for the last shard."""
@@ -103,16 +105,15 @@ class GatewayReader:
 
     async def read(self, command: Command) -> Reply:
         """Execute a read. Like the SDK, wait for a rate limit or an election if the deadline allows it."""
-        deadline = self._began + REQUEST_S
         while True:
-            reply = await self._execute(command, deadline)
+            reply = await self._execute(command, self._deadline)
             if not reply.HasField("error"):
                 return reply
             if reply.error.detail.reason == COMPACTED:
                 raise Compacted(reply.error.message, detail=reply.error.detail)
 
             pause_s = max(reply.error.detail.retry_after_ms / 1000, RETRY_S_MIN)
-            if not is_temporary(reply) or self._clock.now() + pause_s >= deadline:
+            if not is_temporary(reply) or self._clock.now() + pause_s >= self._deadline:
                 raise RequestFailed(reply)
             await self._clock.sleep(pause_s)
 

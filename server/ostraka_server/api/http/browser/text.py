@@ -6,24 +6,42 @@ from typing import Final
 from urllib.parse import quote
 
 from ostraka._util.parsing.text import CONTROL_CLASS
+from ostraka_server.activity.records import printable
 
 type Document = dict[str, object]
 
 _UNPRINTABLE: Final = re.compile(f"{CONTROL_CLASS}|[\udc80-\udcff]")
 """A control character, or the surrogate that stands for a byte of invalid UTF-8."""
-_OUTER_SPACE: Final = re.compile(r"(?<![^/]) | (?![^/])")
-"""A space at either end of a name or of a folder in it, where it would be invisible."""
+_LEADING_SPACE: Final = re.compile(r"\A ")
+_TRAILING_SPACE: Final = re.compile(r" \Z")
+_ESCAPE: Final = re.compile(r"(\\\\)|(?:\\r)?\\n")
+"""An escaped backslash, or an escaped line break."""
 
 
-def name_of(name: bytes) -> Document:
-    """Describe a name. `text` is for display, and `id` is its exact, percent-encoded form for a URL."""
-    return {"text": _OUTER_SPACE.sub(r"\\x20", _escaped(name)), "id": quote(name)}
+def name_of(name: bytes, *, is_first: bool = True, is_last: bool = True) -> Document:
+    """Describe a name or a part of one. `text` is for display, and `id` is its exact, percent-encoded form for a URL.
+
+    A space is escaped only at either end of what is displayed, where it would be invisible.
+    """
+    text = _escaped(name)
+    if is_first:
+        text = _LEADING_SPACE.sub(r"\\x20", text)
+    if is_last:
+        text = _TRAILING_SPACE.sub(r"\\x20", text)
+    return {"text": text, "id": quote(name)}
 
 
 def path_of(name: bytes, delimiter: bytes) -> list[Document]:
     """Describe each folder in a name, and then the rest of the name, which may be empty."""
     *folders, rest = name.split(delimiter)
-    return [*(name_of(folder + delimiter) for folder in folders), name_of(rest)]
+    parts = [*(folder + delimiter for folder in folders), rest]
+    last = len(folders) if rest else len(folders) - 1
+    return [name_of(part, is_first=index == 0, is_last=index == last) for index, part in enumerate(parts)]
+
+
+def error_text(error: bytes) -> str:
+    """Return a job's error for display. It is stored as one line, so its escaped line breaks are restored."""
+    return _ESCAPE.sub(lambda match: match[1] or "\n", printable(error))
 
 
 def command_line(endpoint: str, command: str, *arguments: bytes) -> str | None:

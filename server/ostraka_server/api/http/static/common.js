@@ -81,14 +81,14 @@ function savePosition() {
   history.replaceState({ ...history.state, scrollY, focus: isInside ? identityOf(document.activeElement) : null }, "");
 }
 
-// Call this whenever the content of the current address has been shown. A new entry of the history starts at the top.
-function restorePosition(takesFocus = false) {
+// Call this whenever the content of the current address has been shown. A new entry of the history starts at `initialY`.
+function restorePosition(takesFocus = false, initialY = 0) {
   if (shownAddress === location.href) return;
   shownAddress = location.href;
   const content = document.querySelector("main");
   const focused = controlsIn(content).find((control) => identityOf(control) === history.state?.focus);
   if (focused || (takesFocus && !content.contains(document.activeElement))) (focused ?? content).focus({ preventScroll: true });
-  scrollTo(0, history.state?.scrollY ?? 0);
+  scrollTo(0, history.state?.scrollY ?? initialY);
 }
 
 for (const type of ["click", "submit"]) window.addEventListener(type, savePosition, true);

@@ -27,11 +27,11 @@ function idOf(text) {
 
 // The inverse of idOf.
 function textOf(id) {
-  const escaped = id.replace(/%5C|\\/gi, "\\\\").replace(/%([01][0-9a-f]|20|7f)/gi, "\\x$1");
+  const escaped = id.replace(/%5C|\\/gi, "\\\\").replace(/%([01][0-9a-f]|7f)/gi, "\\x$1").replace(/^%20|%20$/g, "\\x20");
   try {
     return decodeURIComponent(escaped);
   } catch {
-    return escaped.replaceAll("%", "\\x");
+    return escaped.replaceAll("%20", " ").replaceAll("%", "\\x");
   }
 }
 
@@ -64,6 +64,13 @@ function table(columns, rows, ifEmpty) {
 
 // A list can only be read forward, so the page remembers the cursor that precedes each cursor it has offered.
 const earlierPages = new Map(history.state?.earlierPages);
+let paging = null; // The address that a pager has opened, and the name of the pager's section.
+
+// Returns the scroll position for a new address. Another page of a list stays in view, and anything else starts at the top.
+function initialScrollY() {
+  const paged = paging?.href === location.href && main.querySelector(`[data-key=${paging.section}]`);
+  return paged ? scrollY + Math.min(0, paged.getBoundingClientRect().top) : 0;
+}
 
 function pager(place, parameter, next, [first, previous, further] = ["First page", "Previous page", "Next page"]) {
   const pageAt = (cursor) => JSON.stringify([parameter, cursor, place.prefix, place.delimiter, place.key, place.queue, place.search]);
@@ -77,7 +84,9 @@ function pager(place, parameter, next, [first, previous, further] = ["First page
     earlier === undefined ? "" : to(previous, earlier),
     next === null ? "" : to(further, next),
   ];
-  return make("p", "links", ...links);
+  const element = make("p", "links", ...links);
+  element.addEventListener("click", ({ target }) => (paging = { href: target.closest("a")?.href, section: element.closest("section").dataset.key }));
+  return element;
 }
 
 // Returns a button that copies the result of `getText`. If the browser forbids that, it selects the element `shown` instead.
@@ -119,6 +128,13 @@ function block(label, lines, format, toNodes = (text) => [text]) {
   return make("div", "", box, button);
 }
 
+// Returns the nodes of a removed or added line, with symbols for the whitespace at its end.
+function withVisibleEnd(line) {
+  const end = Math.max(line.trimEnd().length, "+ ".length);
+  const symbols = line.slice(end).replace(/[^]/g, (space) => ({ "\t": "\u2192", "\r": "\\r" })[space] ?? "\u00b7");
+  return symbols ? [line.slice(0, end), make("mark", "", symbols)] : [line];
+}
+
 // Returns one element for each run of removed, added or unchanged lines.
 function marked(text) {
   const runs = [];
@@ -126,7 +142,13 @@ function marked(text) {
     if (runs.at(-1)?.[0][0] === line[0]) runs.at(-1).push(line);
     else runs.push([line]);
   }
-  return runs.map((lines) => make({ "+": "ins", "-": "del" }[lines[0][0]] ?? "span", "", lines.join("\n")));
+  return runs.map((lines) => {
+    const tag = { "+": "ins", "-": "del" }[lines[0][0]];
+    if (!tag) return make("span", "", lines.join("\n"));
+    const run = make(tag);
+    lines.forEach((line, index) => run.append(index ? "\n" : "", ...withVisibleEnd(line)));
+    return run;
+  });
 }
 
 // Sections. Each is rebuilt only if its `content` has changed, so that a refresh keeps selections and scroll positions.
@@ -146,9 +168,15 @@ function totalsSection(facts) {
   return section("totals", facts, () => [Object.assign(make("ul", "", ...facts.map(item)), { id: "totals" })]);
 }
 
-function commandsSection(commands) {
+// `notice` is [text, button label, action], or null.
+function commandsSection(commands, notice = null) {
   const build = () => Object.entries(commands).flatMap(([purpose, line]) => [note(purpose), command(line)]);
-  return section("commands", commands, () => (Object.keys(commands).length ? [title("Commands"), ...build()] : []));
+  const buildNotice = ([text, label, action]) => {
+    const button = make("button", "", label);
+    button.addEventListener("click", action);
+    return Object.assign(make("p", "notice", `${text} `, button), { role: "status" });
+  };
+  return section("commands", [commands, notice], () => (Object.keys(commands).length ? [title("Commands"), notice ? buildNotice(notice) : "", ...build()] : []));
 }
 
 function show(sections) {
@@ -184,7 +212,7 @@ async function folderView(place, get, memory) {
   const sizeOf = ({ tag }) => (tag in memory.sizes ? counted(memory.sizes[tag], "byte") : "unknown");
   const factsOf = (entry) => (entry.is_folder ? ["", "", "", ""] : [sizeOf(entry), expiry(entry), entry.version, entry.revision]);
   const row = (entry) => [
-    link(path.at(-1).text + entry.text || name.text, { [entry.is_folder ? "prefix" : "key"]: name.id + entry.id }),
+    link(entry.text || name.text, { [entry.is_folder ? "prefix" : "key"]: name.id + entry.id }),
     ...factsOf(entry),
   ];
   const shown = entries.map((entry) => [entry.id, factsOf(entry)]);
@@ -242,10 +270,29 @@ function valueElements(place, selected, previous) {
   return [...elements, title(`Changes from revision ${previous.revision}`), hasChanges ? block("Changes", changes, common, marked) : make("p", "", same)];
 }
 
+// The revision that the commands of a key name. It is the first one that the viewer has seen of this key or has selected, and
+// only the viewer advances it. Unlike a view's memory, it outlasts a failed request, another format and another page of the history.
+let offered = null;
+const selectionOf = ({ key, revision }) => JSON.stringify([key, revision]);
+
+function keyCommandsSection(place, state, selected) {
+  if (selected) offered ??= { selection: selectionOf(place), revision: selected.revision };
+  if (!offered || offered.revision === state.revision) return commandsSection(state.commands);
+
+  const pinned = ([purpose, line]) => [purpose, line && line.replace(/--if-revision \d+/, `--if-revision ${offered.revision}`)];
+  const accept = () => {
+    offered.revision = state.revision;
+    navigate();
+  };
+  const text = `This key has changed since revision ${offered.revision}, so these commands fail instead of undoing that change.`;
+  return commandsSection(Object.fromEntries(Object.entries(state.commands).map(pinned)), [text, `Accept revision ${state.revision}`, accept]);
+}
+
 async function keyView(place, get, memory) {
   const state = await get("key", { key: place.key, delimiter: place.delimiter, since: memory.since });
   if (state.has_changed) memory.versions = await readVersions(place, state, get);
   memory.since = state.read_revision;
+  showScope(state.path.slice(0, -1));
 
   const { history, selected, previous } = memory.versions;
   const facts = [
@@ -269,7 +316,7 @@ async function keyView(place, get, memory) {
       pager(place, "until", history.next, ["Newest", "Newer", "Older"]),
       note(history.oldest && `The history before revision ${history.oldest} has been compacted.`),
     ]),
-    commandsSection(state.commands),
+    keyCommandsSection(place, state, selected),
   ];
 }
 
@@ -451,7 +498,8 @@ async function refresh(current) {
     report("");
     byId("login").hidden = true;
     document.title = `${main.firstChild.textContent.replace(/^All \w+ . /, "")} - Ostraka`;
-    restorePosition(current.takesFocus);
+    restorePosition(current.takesFocus, initialScrollY());
+    paging = null;
     current.hasData = true;
   } catch (error) {
     current.memory.isPartial = false; // A failed request is repeated only after the usual pause.
@@ -468,11 +516,20 @@ async function refresh(current) {
 
 let scope = ""; // The id of the open folder, within which the search field finds names.
 
+// Returns the id of the folder in which the search field's text is a name. A text with a delimiter inside it is a whole key.
+function scopeOfSearch() {
+  const typed = textOf(idOf(byId("name").value));
+  const delimiter = textOf(currentPlace().delimiter || "/");
+  return typed.startsWith(textOf(scope)) || typed.slice(0, -1).includes(delimiter) ? "" : scope;
+}
+
 function showScope(folders) {
   scope = folders.map((folder) => folder.id).join("");
-  byId("scope").hidden = !scope;
   say(byId("scope").querySelector("bdi"), folders.map((folder) => folder.text).join(""));
+  markScope();
 }
+
+const markScope = () => (byId("scope").hidden = !scopeOfSearch());
 
 // The label of the search field, the parameter that it sets and the label of its button, for each link of the navigation.
 const SEARCHES = {
@@ -506,6 +563,7 @@ function showControls(place) {
 function navigate() {
   const place = currentPlace();
   showControls(place);
+  if (offered?.selection !== selectionOf(place)) offered = null;
 
   visit?.controller.abort();
   clearTimeout(visit?.timer);
@@ -530,11 +588,11 @@ byId("jump").addEventListener("submit", (event) => {
   event.preventDefault();
   const typed = idOf(byId("name").value);
   const kind = event.submitter.value;
-  const isWholeName = textOf(typed).startsWith(textOf(scope)); // The viewer has pasted a key of the open folder.
-  const id = isWholeName ? typed : scope + typed;
+  const id = scopeOfSearch() + typed;
   const overview = { queue: { queues: "" }, search: {} }[kind] ?? { prefix: "" };
   goTo(id ? { [kind]: id } : overview);
 });
+byId("name").addEventListener("input", markScope);
 onToken(() => {
   clear();
   byId("name").value = "";

@@ -203,7 +203,7 @@ function lastBackup(ms) {
 }
 
 // Returns the name, the value and a remark for each total. A sum is a lower bound if the count of a shard is missing.
-function totals({ nodes, shards, last_backup_ms: backup, is_cut_off: isCutOff }) {
+function totals({ nodes, shards, last_backup_ms: backup, isUninformed }) {
   const ofShards = (field, format, remark) => {
     const missing = shards.filter((shard) => shard[field] === null).length;
     if (missing === shards.length) return ["unknown", ""];
@@ -221,7 +221,7 @@ function totals({ nodes, shards, last_backup_ms: backup, is_cut_off: isCutOff })
     ["Reads/s", ...ofShards("reads_per_s", whole.format, "")],
     ["Last backup", ...lastBackup(backup)],
   ];
-  return isCutOff ? known.map(([name]) => [name, "unknown", ""]) : known;
+  return isUninformed ? known.map(([name]) => [name, "unknown", ""]) : known;
 }
 
 function showTotal(item, [name, value, remark, isBad]) {
@@ -272,8 +272,8 @@ function showTop({ top }) {
 
 const numberCell = (value) => [value === null ? "" : whole.format(value), "number"];
 
-function showShards({ shards, is_cut_off: isCutOff }) {
-  const noLeader = isCutOff ? ["unknown", "planned"] : ["none", "bad leaderless"];
+function showShards({ shards, isUninformed }) {
+  const noLeader = isUninformed ? ["unknown", "planned"] : ["none", "bad leaderless"];
   rows("shards", shards, (shard) => shard.shard, (shard) => [
     [String(shard.shard), ""],
     [shard.start || "(start of key space)", "name"],
@@ -287,22 +287,28 @@ function showShards({ shards, is_cut_off: isCutOff }) {
   ]);
 }
 
-// Each holder or waiter of a recipe holds a lock of its own, whose name would mean nothing to the viewer.
-function lockName({ name }) {
-  const [, kind, recipe] = name.match(/^_recipes\/(semaphore|rwlock|barrier)\/([^/]+)\/line\//) ?? [];
-  return kind ? `${recipe.replaceAll("%2F", "/").replaceAll("%25", "%")} (a place in the line of this ${kind})` : name;
+function lockSummary({ held, waiting, list: locks, omits_recipes: omitsRecipes }) {
+  const isComplete = locks.reduce((sum, lock) => sum + (lock.holding ?? 1), 0) >= held && locks.reduce((sum, lock) => sum + lock.waiting, 0) >= waiting;
+  const most = isComplete ? "" : ` Showing the ${locks.length} with the most waiters.`;
+  const recipes = omitsRecipes ? " Not all semaphores, read-write locks and barriers could be read, so their waiters may count as holders." : "";
+  return held || waiting ? `${whole.format(held)} held, ${whole.format(waiting)} waiting.${most}${recipes}` : "No locks are held.";
+}
+
+function holdersOf({ holder, holding = 1 }) {
+  if (!holding) return "none";
+  return (holder || "unknown") + (holding > 1 ? ` and ${whole.format(holding - 1)} more` : "");
 }
 
 function showLocks(cluster) {
-  const { held, waiting, list: locks } = cluster.locks;
-  const most = locks.length < held ? ` Showing the ${locks.length} with the most waiters.` : "";
-  const summary = held ? `${whole.format(held)} held, ${whole.format(waiting)} waiting.${most}` : "No locks are held.";
-  const isReady = cluster.nodes.some((node) => node.node === cluster.node && node.state === "serving");
+  const isReady = !cluster.isUninformed && cluster.nodes.some((node) => node.node === cluster.node && node.state === "serving");
   const caveat = isReady ? "" : ` This may be outdated, because ${cluster.node} is not ready.`;
-  say(byId("locks-count"), summary + omitted(cluster.locks) + caveat);
+  say(byId("locks-count"), lockSummary(cluster.locks) + omitted(cluster.locks) + caveat);
 
-  rows("locks", locks, (lock) => lock.id, (lock) => [
-    [lockName(lock), "name", `locks#lock=${lock.id}`], [lock.holder || "unknown", "name"], [duration(lock.held_ms), "number"], numberCell(lock.waiting),
+  rows("locks", cluster.locks.list, (lock) => lock.id, (lock) => [
+    [lock.kind ? `${lock.name} (${lock.kind})` : lock.name, "name", `locks#lock=${lock.id}`],
+    [holdersOf(lock), "name"],
+    [lock.holding === 0 ? "" : duration(lock.held_ms), "number"],
+    numberCell(lock.waiting),
   ]);
 }
 
@@ -325,12 +331,13 @@ function showOtherPages({ nodes, node: own }) {
   byId("others").hidden = others.length === 0;
 }
 
-// A node that is cut off cannot distinguish a failure of the others from one of its own network, so its conclusions are left out.
+// A node that is cut off cannot distinguish a failure of the others from one of its own network, and one that is starting
+// has not heard from them yet. The conclusions of such a node are left out.
 function asFarAsKnown(cluster) {
-  if (!cluster.is_cut_off) return cluster;
+  if (!cluster.is_cut_off && !cluster.is_starting) return cluster;
   const nodes = cluster.nodes.map((node) => (["unreachable", "silent"].includes(node.state) ? { ...node, state: "unknown", dead: false } : node));
   const events = cluster.events.filter((event) => event.id || !CONCLUSIONS.includes(event.kind));
-  return { ...cluster, nodes, events, shards: cluster.shards.map((shard) => ({ ...shard, reads_per_s: null })) };
+  return { ...cluster, isUninformed: true, nodes, events, shards: cluster.shards.map((shard) => ({ ...shard, reads_per_s: null })) };
 }
 
 function show(cluster) {
