@@ -36,7 +36,7 @@ EVENTS_PER_KIND = 5
 
 TOP_ROWS: Final = 5
 
-RECIPES_S: Final = 0.5
+RECIPES_S: Final = 0.8
 """The time for reading the holders and waiters of the recipes."""
 
 

@@ -121,15 +121,18 @@ async def with_recipes(reader: GatewayReader, locks: Mapping[str, Any]) -> Docum
 
     The summary comes from the tables of the replicas, in which every contender of a recipe holds a lock of its own.
     """
+    rows = [row for row in locks["list"] if not subject_of(unquote_to_bytes(row["id"])).recipe]
+    if len(rows) == locks["held"]:  # No recipe is in use.
+        return {**locks, "omits_recipes": False}
+
     recipes: list[dict[str, Any]] = []
-    after: str | None = "" if locks["held"] else None
+    after: str | None = ""
     with suppress(RequestFailed):  # The status page must work during an outage.
         while after is not None and not reader.is_late:
             page = await locks_document(reader, b"", unquote_to_bytes(after), ROOT)
             recipes += (row for row in page["locks"] if row["is_recipe"])
             after = page["next"]
 
-    rows = [row for row in locks["list"] if not subject_of(unquote_to_bytes(row["id"])).recipe]
     if len(locks["list"]) == locks["held"] and after is None:
         plain = len(rows)
     else:  # The two sources were read at different times, so this is approximate while lines change.

@@ -50,11 +50,12 @@ class GatewayReader:
         self._clock = clock
         self._began = clock.now()
         self._deadline = self._began + limit_s
+        self._lists_end = self._began + min(PAGE_S, limit_s / 2)
 
     @property
     def is_late(self) -> bool:
         """Whether a list should end now, and leave the rest to its next page."""
-        return self._clock.now() >= min(self._began + PAGE_S, self._deadline)
+        return self._clock.now() >= self._lists_end
 
     def shard_end(self, key: bytes) -> bytes | None:
         """Return the end of the key's shard, or None for the last shard."""
