@@ -353,7 +353,7 @@ def test_a_cluster_whose_rows_differ_from_the_cut_stays_closed(file: Path, lost_
 
     async def scenario(cluster: Cluster) -> None:
         without_a_row = {
-            "reader": patch.object(BackupReader, "pages", lambda *_: iter([ROWS[1:]])),
+            "reader": patch.object(BackupReader, "pages", lambda *_, **__: iter([ROWS[1:]])),
             "importer": patch.object(
                 restore_import, "batches_by_size", lambda rows, *rest: batches([*rows][1:], *rest)
             ),

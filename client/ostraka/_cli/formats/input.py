@@ -43,7 +43,7 @@ class Input:
 
 
 def peek(file: BinaryIO, size: int) -> tuple[bytes, BinaryIO]:
-    """Return at least the first `size` bytes of a file or pipe that has so many, and a stream with all its bytes."""
+    """Return the start of a file or pipe, with at least `size` bytes if it has them, and a stream of all its bytes."""
     chunks = _chunks(file)
     head = b""
     for chunk in chunks:
