@@ -123,6 +123,8 @@ class SteppedNode(Node):
             replies=ReplyBuilder(cluster=77, shard=number, node="n1", range_bytes_max=range_bytes_max),
         )
         self._bases[number] = base
+        # The group is stepped only on demand. Its clock for leases must not take the time in between for an outage.
+        group._waits._lease_clock._has_leases = lambda: False
 
         script = self._scripts[number] = Script(group)
         script.now = self.clock.now()

@@ -4,6 +4,8 @@ from collections.abc import Callable
 from math import inf
 
 from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.calls.call import Call
+from ostraka_server.commands.table import GRANT, RENEW
 from ostraka_server.levels import Level
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.agenda import Duty
@@ -59,7 +61,7 @@ class LeaseExpiry:
         if machine.lessor.leases.next_deadline_ms is not None or not self._locks.is_empty:
             return True
 
-        must_end_backlog = clock.is_paused or self._early_renewals.is_active  # `lead_with_backlog` has set these.
+        must_end_backlog = clock.is_paused or self._early_renewals.is_active  # Only `lead` ends these.
         must_restart = clock.ballot != self._replica.ballot
         is_restoring = machine.restore.is_closed  # A restore closes the shard to requests, and the clock must stop.
         return must_end_backlog or must_restart or is_restoring
@@ -131,6 +133,17 @@ class LeaseExpiry:
         releases = [Command(release=release) for release in evictions]
         self._last_expiry_slot = self._proposer.propose_own(now, self._lease_clock.stamp(now), releases)
         self._last_expiry_at = now
+
+    def note_write(self, call: Call, now: float) -> None:
+        """Report the leases that a new write renews to the clock, which may wait for further holders."""
+        if not self._applier.has_state:
+            return
+
+        find = self._applier.machine.lessor.leases.find
+        for spec, request in call.requests:
+            if spec is RENEW or spec is GRANT:  # A registration returns from an outage with a grant.
+                for lease in filter(None, map(find, request.leases if spec is RENEW else (request.lease,))):
+                    self._lease_clock.note_renewal(lease, now)
 
     def lead_with_backlog(self, now: float) -> None:
         """Keep leases alive. A leader calls this instead of `lead` while it has decided entries left to apply."""
