@@ -295,7 +295,9 @@ def test_locks_that_are_renewed_with_a_lease_survive_the_outage_of_one_of_its_sh
         lease = client.lease(on_lost=lost.append)
         await lease.grant()
         locks = await many_locks(client, 120, on_lost=lost.append)
-        await (other.put("z", "", lease=lease.id) if named_by == "a put" else other.split("m"))
+        await other.put("z", "", lease=lease.id)
+        if named_by == "a split":
+            await other.split("m")
         with without_a_leader(2):
             await cluster.sleep(15)
             assert lost == [lease]
@@ -310,6 +312,7 @@ def test_leases_that_a_split_has_copied_are_not_renewed_one_by_one():
         client = cluster.client()
         leases = [client.lease() for _ in range(300)]
         await asyncio.gather(*(lease.grant() for lease in leases))
+        await asyncio.gather(*(client.put(f"z{lease.id}", "", lease=lease) for lease in leases))
         await cluster.client().split("m")
         with renewals() as requests:
             await cluster.sleep(12)

@@ -15,13 +15,19 @@ TTL_S = 3
 ROUND_TRIP_S = 0.12
 
 
-async def holder_of(cluster, keys, ttl_s=TTL_S):
-    """Return a client that knows the layout, and its leases near `keys`, which it renews together."""
+async def holder_of(cluster, keys, ttl_s=TTL_S, *, are_copied=True):
+    """Return a client that knows the layout, and its leases near `keys`, which it renews together.
+
+    With `are_copied`, each lease has a key on the other side of "m", so that a split there leaves it in both halves.
+    """
     holder = cluster.client()
     await holder.put("ready", "")
     await cluster.sleep(1)
     leases = [holder.lease(ttl_s, near=key) for key in keys]
     await asyncio.gather(*(lease.grant() for lease in leases))
+    if are_copied:
+        far_keys = [("y" if key < "m" else "c") + key for key in keys]
+        await asyncio.gather(*(holder.put(key, "", lease=lease) for key, lease in zip(far_keys, leases, strict=True)))
     return holder, leases
 
 
@@ -66,9 +72,10 @@ async def assert_kept(cluster, leases):
         pytest.param("az", 0.8, 0.8, 0.9, id="the split separates the leases"),
     ],
 )
-def test_leases_survive_a_split_with_slow_responses(keys, parent_s, child_s, layout_s):
+@pytest.mark.parametrize("are_copied", [True, False])
+def test_leases_survive_a_split_with_slow_responses(keys, parent_s, child_s, layout_s, are_copied):
     async def scenario(cluster):
-        holder, leases = await holder_of(cluster, keys)
+        holder, leases = await holder_of(cluster, keys, are_copied=are_copied)
         delay_renewals(holder, lambda shard: cluster.sleep(parent_s if shard == 1 else child_s))
         delay_layouts(cluster, holder, layout_s)
         await cluster.client().split("m")

@@ -9,8 +9,8 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest, ReleaseRequest
-from ostraka_server.commands.results import NumbersResult, PutResult, Rejected
-from ostraka_server.levels import Level
+from ostraka_server.commands.results import LEASE_POSITION_FACTOR, NumbersResult, PutResult, Rejected
+from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, lock_status
 from ostraka_server.wire.entry_pb2 import Entry, Split
 from tests import audit
@@ -29,7 +29,7 @@ class Shards:
     def __init__(self, *commands, time_ms=1_000):
         self.base = DictBase()
         self.parent = Machine(self.base, self.base.state, group=PARENT)
-        apply(self.parent, entry(*commands, level=Level.SHARDS, wall_ms=1_800_000_000_000, group_ms=time_ms))
+        apply(self.parent, entry(*commands, level=HIGHEST, wall_ms=1_800_000_000_000, group_ms=time_ms))
 
     def split(self):
         """Apply the split to the parent, and start the child from its own copy of that state."""
@@ -64,8 +64,13 @@ def reason(result):
     return result.reason
 
 
-def grant(lease, ttl_ms=1000):
-    return Command(grant=GrantRequest(lease=lease, ttl_ms=ttl_ms))
+def confirmed(shard):
+    """Return the number by which the result of a renewal confirms a copy of its first lease."""
+    return LEASE_POSITION_FACTOR + shard
+
+
+def grant(lease, ttl_ms=1000, key=b""):
+    return Command(grant=GrantRequest(key=key, lease=lease, ttl_ms=ttl_ms))
 
 
 def renew(*leases):
@@ -135,7 +140,7 @@ def test_write_that_spans_both_sides_has_no_effect_on_either(command):
 
 def test_commands_in_the_entry_of_a_split_are_applied_before_it():
     shards = Shards()
-    both = Entry.FromString(entry(put(b"z", b"last"), level=Level.SHARDS))
+    both = Entry.FromString(entry(put(b"z", b"last"), level=HIGHEST))
     both.split.CopyFrom(Split(group=CHILD, at=AT))
     (result,) = apply(shards.parent, both.SerializeToString())
     assert isinstance(result, PutResult)
@@ -156,7 +161,7 @@ def test_repeated_or_out_of_range_split_equals_an_empty_entry():
     other = deepcopy(shards.parent)
     for group, at in ((CHILD, AT), (CHILD, b"c"), (9, AT), (9, b"z"), (9, b"")):
         apply(shards.parent, split_entry(group, at))
-        apply(other, entry(level=Level.SHARDS))
+        apply(other, entry(level=HIGHEST))
         assert not shards.parent.key_range.was_split_at(shards.parent.applied_slot)
     assert shards.parent.key_range.range == (b"", AT)
     assert shards.parent.digest == other.digest
@@ -212,8 +217,8 @@ def test_misrouted_write_takes_effect_once_in_the_right_shard():
 def test_lease_with_keys_on_both_sides_continues_in_both_and_names_the_other():
     shards = Shards(grant(5), leased(b"a", 5), leased(b"z", 5)).split_and_resume()
     assert (leases_of(shards.parent), leases_of(shards.child)) == ({5: ({b"a"}, b"")}, {5: ({b"z"}, b"")})
-    assert one(shards.parent, renew(5)) == NumbersResult(3, (1000, CHILD))
-    assert one(shards.child, renew(5)) == NumbersResult(3, (1000, PARENT))
+    assert one(shards.parent, renew(5)) == NumbersResult(3, (1000, CHILD, confirmed(CHILD)))
+    assert one(shards.child, renew(5)) == NumbersResult(3, (1000, PARENT, confirmed(PARENT)))
 
 
 def test_expired_lease_deletes_its_keys_on_each_side():
@@ -237,18 +242,18 @@ def test_lease_that_expires_right_after_the_split_deletes_no_keys_of_the_other_s
         assert machine.rows_at(revision).get(own) is not None
 
 
-def test_a_lease_without_keys_stays_with_both():
-    shards = Shards(grant(5)).split_and_resume()
+def test_a_lease_without_keys_stays_with_both_if_its_home_spans_them():
+    shards = Shards(grant(5), grant(5, key=b"z")).split_and_resume()
     for machine, own, other in ((shards.parent, b"a", CHILD), (shards.child, b"z", PARENT)):
-        assert one(machine, renew(5)).numbers == (1000, other)
+        assert one(machine, renew(5)).numbers == (1000, other, confirmed(other))
         assert isinstance(one(machine, leased(own, 5)), PutResult)
 
 
-def test_granted_lease_continues_on_the_side_without_its_keys():
+def test_granted_lease_continues_at_its_home_without_its_keys():
     shards = Shards(grant(5), leased(b"z", 5)).split_and_resume()
     assert leases_of(shards.parent) == {5: (set(), b"")}
-    assert one(shards.parent, renew(5)).numbers == (1000, CHILD)
-    assert one(shards.child, renew(5)).numbers == (1000, PARENT)
+    assert one(shards.parent, renew(5)).numbers == (1000, CHILD, confirmed(CHILD))
+    assert one(shards.child, renew(5)).numbers == (1000, PARENT, confirmed(PARENT))
 
 
 def test_lease_that_was_created_by_a_put_moves_with_its_key():
@@ -289,8 +294,8 @@ def test_lease_of_a_holder_continues_on_the_other_side_with_its_keys():
     shards = Shards(acquire(b"wall", 6), leased(b"a", 6), leased(b"z", 6)).split_and_resume()
     assert leases_of(shards.parent) == {6: ({b"a"}, b"")}
     assert leases_of(shards.child) == {6: ({b"z"}, b"wall")}
-    assert one(shards.parent, renew(6)).numbers == (1000, CHILD)
-    assert one(shards.child, renew(6)).numbers == (1000, PARENT)
+    assert one(shards.parent, renew(6)).numbers == (1000, PARENT, CHILD, confirmed(PARENT)), "this copy is derived"
+    assert one(shards.child, renew(6)).numbers == (1000, PARENT, confirmed(PARENT))
     shards.apply(time_ms=5_000)
     assert (leases_of(shards.parent), leases_of(shards.child)) == ({}, {})
     assert shards.parent.get(b"a") is None and shards.child.get(b"z") is None
@@ -307,7 +312,7 @@ def test_history_of_a_free_lock_stays_only_on_its_own_side():
 # Restarts
 
 LOG = [
-    entry(register(CLIENT), grant(5, 9_000), leased(b"a", 5), leased(b"z", 5), group_ms=1_000, level=Level.SHARDS),
+    entry(register(CLIENT), grant(5, 9_000), leased(b"a", 5), leased(b"z", 5), group_ms=1_000, level=HIGHEST),
     entry(acquire(b"door", 8, 9_000), acquire(b"wall", 9, 9_000), acquire(b"wall", 10), group_ms=2_000),
     split_entry(CHILD, AT),
     split_entry(4, b"f"),

@@ -11,7 +11,7 @@ from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
 from ostraka_server.commands.results import Rejected
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine
 from tests import audit
 from tests.machine.bases import DictBase, apply, flush
@@ -32,7 +32,7 @@ class Split(RuleBasedStateMachine):
     def begin(self):
         self.time_ms, self.sequence, self.tokens = 1_000, 0, {}
         self.writes = []
-        first = entry(register(CLIENT), level=Level.SHARDS, group_ms=self.time_ms, wall_ms=1_800_000_000_000)
+        first = entry(register(CLIENT), level=HIGHEST, group_ms=self.time_ms, wall_ms=1_800_000_000_000)
         self.unsplit = Machine(DictBase(), DictBase().state, group=1)
         base = DictBase()
         self.shards = [(Machine(base, base.state, group=1), base)]
@@ -84,7 +84,9 @@ class Split(RuleBasedStateMachine):
 
     @rule(lease=leases, ttl_ms=ttls)
     def grant(self, lease, ttl_ms):
-        self.everywhere(Command(grant=GrantRequest(lease=lease, ttl_ms=ttl_ms)))
+        """Grant a lease at every key, so that each shard keeps it in a split, like the unsplit machine."""
+        for key in KEYS:
+            self.perform([self.owner(key)], Command(grant=GrantRequest(key=key, lease=lease, ttl_ms=ttl_ms)))
 
     @rule(lease=leases, ttl_ms=ttls)
     def renew(self, lease, ttl_ms):

@@ -216,8 +216,12 @@ class LeaseProtocol:
         while starts != self._shards.starts():  # A split during the search may have made another copy.
             starts = self._shards.starts()
             found = await asyncio.gather(*(self._search(lease, start) for start in starts))
-            # The lease of a lock follows the lock's name through a split, so that name is the key for its shard.
-            copies = {info.lock or start: info for start, info in zip(starts, found, strict=True) if info is not None}
+            # A lease follows its lock's name or its home through a split, and may leave the start of its shard.
+            copies = {
+                info.lock or info.home or start: info
+                for start, info in zip(starts, found, strict=True)
+                if info is not None
+            }
 
             # A search also covers the shards that are not in the layout yet. If a key does not lead to the copy that
             # was found, that copy is in such a shard, and the search is repeated with the new layout.
@@ -353,7 +357,7 @@ class LeaseProtocol:
                 key = await shards.key_in(shard)
                 steps[_Visit(key, step.depth + 1)] = None
 
-            # A split can move the lease of a lock to a shard that no copy names. Only a newer layout reveals it.
+            # A split can move a lease to a shard that no copy names. Only a newer layout reveals it.
             if visited.lacks_lease and keys is None:
                 steps[_Refresh(shard_count=len(shards.starts()))] = None
 

@@ -92,7 +92,10 @@ class RenewRequest(_message.Message):
     ALLOWS_PENDING_FIELD_NUMBER: _builtins.int
     BACKGROUND_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """Any key of the shard whose copy is meant. If it is empty, all copies are meant, except in a Command."""
+    """Any key of the shard whose copy is meant. If it is empty, all copies are meant, except in a Command. After a split,
+    the lease is where its keys are, and where the keys of its grants and earlier renewals are, unless those renewals
+    had `background`.
+    """
     ttl_ms: _builtins.int
     """A new TTL for this and later renewals. 0 keeps the current TTL."""
     add: _builtins.bool
@@ -372,6 +375,7 @@ class LeaseInfo(_message.Message):
     KEY_COUNT_FIELD_NUMBER: _builtins.int
     LOCK_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    HOME_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     ttl_ms: _builtins.int
     remaining_ms: _builtins.int
@@ -382,6 +386,10 @@ class LeaseInfo(_message.Message):
     """The name of the lock that is held with this lease, or empty if there is none."""
     owner: _builtins.str
     """The user who owns the lease. It is empty if no authenticated user has granted or renewed the lease."""
+    home: _builtins.bytes
+    """A `key` for requests about this lease that stays valid after a split. It is empty if the lease holds a lock, or if
+    the first key of each of its shards serves that purpose.
+    """
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The first 1000 attached keys."""
@@ -396,10 +404,11 @@ class LeaseInfo(_message.Message):
         key_count: _builtins.int = ...,
         lock: _builtins.bytes = ...,
         owner: _builtins.str = ...,
+        home: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_count", b"key_count", "keys", b"keys", "lease", b"lease", "lock", b"lock", "owner", b"owner", "remaining_ms", b"remaining_ms", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["home", b"home", "key_count", b"key_count", "keys", b"keys", "lease", b"lease", "lock", b"lock", "owner", b"owner", "remaining_ms", b"remaining_ms", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -33,6 +33,7 @@ from ostraka_server.commands.table import (
     WAIT,
 )
 from ostraka_server.machine import Contender, Lessor, Lock, Machine, lock_status
+from ostraka_server.machine.lease.homes import stable_key
 from ostraka_server.machine.lease.leases import Lease, Leases
 from ostraka_server.machine.lease.owners import is_restricted, may_manage
 
@@ -226,6 +227,7 @@ def _fill_lease(info: LeaseInfo, lease: Lease, keys: Iterable[bytes], time_ms: i
     info.ttl_ms = lease.ttl_ms
     info.lock = lease.lock
     info.owner = lease.owner
+    info.home = stable_key(lease)
     info.remaining_ms = max(0, lease.deadline_ms - time_ms)
     info.keys.extend(keys)
     info.key_count = len(lease.keys)

@@ -1,6 +1,5 @@
 """A division of the leases ahead of a split gives the same two shards as loading and dropping them."""
 
-from copy import deepcopy
 from random import Random
 from unittest.mock import patch
 
@@ -8,38 +7,16 @@ import pytest
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.levels import HIGHEST, Level
-from ostraka_server.machine import Machine
-from ostraka_server.machine.lease.leases import KEY_PREFIX, PREFIX, Lease
+from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.split_cleanup import SplitCleanup
-from ostraka_server.values import EMPTY_STATE
 from ostraka_server.wire.entry_pb2 import Entry
 from tests import audit
-from tests.machine.bases import DictBase, apply, flush
+from tests.machine.bases import apply
 from tests.machine.commands import entry
+from tests.machine.lease.shards import Shard
 from tests.machine.random_requests import KEYS, Requests, comparable
-from tests.machine.splitting import split_shard
 from tests.machine.txn.staging import leased
 from tests.tiers import quick_and_deep
-
-
-class Shard:
-    def __init__(self, base=None, **options):
-        self.base = base or DictBase()
-        self.machine = Machine(self.base, self.base.state if base else EMPTY_STATE, **options)
-
-    def flush(self):
-        if self.machine.unflushed_entries:
-            flush(self.machine, self.base)
-
-    def split(self, at, *, divides):
-        """Split the shard in the order in which a node does it, and return the child."""
-        split_shard(self.machine, 2, at)
-        inherited = self.machine.lessor.divide() if divides else None
-        self.flush()
-        records = self.base.records()
-        if divides:
-            records = {name: data for name, data in records.items() if not name.startswith((PREFIX, KEY_PREFIX))}
-        return Shard(deepcopy(self.base), group=2, records=records, inherited=inherited)
 
 
 def apply_random(random, plain, dividing, level):
@@ -89,10 +66,11 @@ def test_a_division_changes_no_result_and_no_record(seed):
         assert audit.machine_differences(pair[1].machine) == []
 
 
-def test_a_prepared_split_visits_no_lease_that_a_put_has_created():
+def test_a_prepared_split_visits_only_the_leases_that_both_halves_need():
     shard = Shard()
     puts = [leased(b"%c%d" % (b"az"[number % 2], number), number, ttl_ms=1000) for number in range(1, 101)]
-    apply(shard.machine, entry(*puts, Command(grant={"lease": 999, "ttl_ms": 1000}), level=HIGHEST))
+    grants = [Command(grant={"key": b"a", "lease": lease, "ttl_ms": 1000}) for lease in (998, 999)]
+    apply(shard.machine, entry(*puts, *grants, leased(b"z", 999), level=HIGHEST))
     assert not shard.machine.lessor.division_at(b"m").step(1000)
 
     with (
@@ -104,7 +82,7 @@ def test_a_prepared_split_visits_no_lease_that_a_put_has_created():
             apply(each.machine, entry(level=HIGHEST))
     assert [call.args[1].id for call in marked.call_args_list] == [999, 999]
     assert not copied.called
-    assert [len(each.machine.lessor.leases) for each in shards] == [51, 51]
+    assert [len(each.machine.lessor.leases) for each in shards] == [52, 51]
 
 
 def test_a_lease_whose_place_in_the_heap_has_changed_still_expires_after_the_split():

@@ -161,6 +161,7 @@ def test_another_users_lease_looks_absent_to_renewals_and_revocations():
 
 def test_an_admin_can_find_the_shards_of_a_lease_and_revoke_it_but_cannot_renew_it():
     shard = shard_of(ANN)
+    shard.apply(by(ANN, Command(renew={"key": b"z", "leases": [LEASE]})))  # Both halves then need the lease.
     shard.split(b"m")
     commands = renew([LEASE], 0, add=False), renew([LEASE], 5, add=True), renew([LEASE], 0, add=True), revoke()
     results = shard.apply(*(by(ADMIN, each) for each in commands))

@@ -458,7 +458,10 @@ class LeaseKeeper:
 
             if not left_ms:
                 # Only the copy's own shard can say that it has ended, and a lease that was released is not lost.
-                if self._is_from_own_shard(held, key, response) and self._is_kept(held):
+                if not self._is_from_own_shard(held, key, response):
+                    # A size of their own keeps such leases out of the next renewal of those that were found.
+                    held.group_size = len(due) - live_leases
+                elif self._is_kept(held):
                     self._on_copy_missing(held)
                 continue
 

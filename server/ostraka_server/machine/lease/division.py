@@ -4,15 +4,15 @@ Loading a million leases from a store, and dropping those of the other shard, wo
 A division does that work beforehand. It changes no result: `Lessor.finish_split` reaches the same state without it.
 It builds two *halves*, the lease tables of the two shards. To *file* a lease is to add it to the halves that get it.
 
-Rule 1. A lease is *simple* if a put has created it, it has one key, and no other shard or transaction depends on it.
-A split leaves it unchanged in the shard of that key, and ends it in the other one. Only that half gets it.
+Rule 1. A lease that only one half needs (`homes.py`) is filed only there.
 Rule 2. Both halves get every other lease, and `finish_split` visits only those.
 Rule 3. A lease that changes after it was filed is filed again.
 """
 
 from collections.abc import Iterable
 
-from ostraka_server.machine.lease.leases import Lease, Leases, record_names
+from ostraka_server.machine.lease.homes import Halves, halves_for
+from ostraka_server.machine.lease.leases import Leases, record_names
 
 
 class Division:
@@ -89,18 +89,11 @@ class Division:
         if lease is None:
             return
 
-        key = _only_key(lease)
-        if key is None or is_claimed:
+        halves = Halves.BOTH if is_claimed else halves_for(lease, self.at)
+        if halves is Halves.BOTH:
             lower.file(lease, is_shared=True)
             upper.file(lease.copy(), is_shared=True)
         else:
-            half_with_key, other_half = (upper, lower) if key >= self.at else (lower, upper)
-            half_with_key.file(lease, is_shared=False)
-            other_half.leave_out(record_names(lease_id, key))
-
-
-def _only_key(lease: Lease) -> bytes | None:
-    """Return the key of a simple lease, or None."""
-    keys = lease.keys
-    is_simple = lease.of_key and len(keys) == 1 and not lease.lock and not lease.also
-    return next(iter(keys)) if is_simple else None
+            only_half, other_half = (upper, lower) if halves is Halves.UPPER else (lower, upper)
+            only_half.file(lease, is_shared=False)
+            other_half.leave_out(record_names(lease_id, *lease.keys))

@@ -1,12 +1,13 @@
 """Drops the leased keys and the locks that belong to the other shard, in the first entry after a split.
 
-An explicitly granted lease stays in both shards, and each records the other, because keys may still be attached to it
-in either. Such a lease is *shared*, and each shard has a *copy* of it.
+A granted lease that both shards need (`homes.py`) stays in both, and each records the other. Such a lease is *shared*,
+and each shard has a *copy* of it.
 """
 
 from collections.abc import Callable, Sequence
 
 from ostraka_server.machine.key_range import KeyRange
+from ostraka_server.machine.lease.homes import Halves, halves_for
 from ostraka_server.machine.lease.leases import Lease, Leases
 from ostraka_server.machine.lease.locks import Locks
 from ostraka_server.machine.mvcc.deleting import in_lease_steps
@@ -34,7 +35,11 @@ class SplitCleanup:
         self._key_range = key_range
         self._is_claimed = is_claimed
         self._confirms_copies = confirms_copies
+        self._half = Halves.LOWER if key_range.children else Halves.UPPER
+        self._split_key = key_range.end if key_range.children else key_range.start
         self._moved_keys: list[bytes] = []
+        self._moved_leases: list[int] = []
+        """The leases that only the other shard needs."""
         self._moved_locks: list[bytes] = []
 
         # These dictionaries are sets of lease ids with a deterministic order.
@@ -54,6 +59,7 @@ class SplitCleanup:
         visited = leases.after(0) if in_both_halves is None else in_both_halves
         yield from in_lease_steps(visited, self._mark_leases)
         yield from in_lease_steps(self._moved_keys, self._detach)
+        yield from in_lease_steps(self._moved_leases, self._remove_leases)
 
         yield from in_lease_steps(self._locks.names, self._find_moved_locks)
         yield from in_lease_steps(self._moved_locks, self._remove_locks)
@@ -69,12 +75,20 @@ class SplitCleanup:
                 self._shared[self._leases.attached[key]] = None
 
     def _mark_leases(self, leases: Sequence[Lease]) -> None:
-        """Mark the leases, and find those that are shared even if none of their keys has moved."""
+        """Mark the leases, and find those that have moved, or are shared even if none of their keys has moved."""
         for lease in leases:
+            is_claimed = self._is_claimed(lease.id)
+            halves = Halves.BOTH if is_claimed else halves_for(lease, self._split_key)
+            if self._half not in halves:
+                self._shared.pop(lease.id, None)
+                self._moved_leases.append(lease.id)
+            if halves is not Halves.BOTH:
+                continue
+
             if self._confirms_copies:
                 self._mark_for_split(lease, has_keys_there=lease.id in self._shared)
             was_granted = not lease.of_key and not lease.lock
-            if was_granted or self._is_claimed(lease.id):
+            if was_granted or is_claimed:
                 self._shared[lease.id] = None
         self._leases.encode_changes()
 
@@ -96,6 +110,12 @@ class SplitCleanup:
 
     def _detach(self, keys: Sequence[bytes]) -> None:
         self._leases.detach(keys)
+        self._leases.encode_changes()
+
+    def _remove_leases(self, lease_ids: Sequence[int]) -> None:
+        # A lease that a put has created has already ended with its key.
+        for lease in filter(None, map(self._leases.find, lease_ids)):
+            self._leases.end(lease)
         self._leases.encode_changes()
 
     def _find_moved_locks(self, names: Sequence[bytes]) -> None:

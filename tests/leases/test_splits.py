@@ -1,0 +1,69 @@
+"""A lease depends only on the shards that it needs after a split, and every way to hold it keeps working."""
+
+import pytest
+
+from ostraka_server.calls import lease_responses
+from tests.simulation.stack.helpers.upgrades import until_upgraded
+from tests.simulation.stack.simulator.cluster import run
+
+pytestmark = [pytest.mark.simulation, pytest.mark.deep]
+
+TTL_S = 3
+
+
+def copies_of(cluster, lease_id):
+    groups = cluster.nodes[0].up.replicas.groups.values()
+    return sum(group.machine.lessor.leases.find(lease_id) is not None for group in groups)
+
+
+def test_a_registration_has_one_copy_after_splits_on_both_sides():
+    async def scenario(cluster):
+        await until_upgraded(cluster)
+        client = cluster.client()
+        async with client.register("m", "", ttl=TTL_S) as registration:
+            row = await client.get("m")
+            for key in "azcxe":
+                await cluster.client().split(key)
+            await cluster.sleep(2 * TTL_S)
+            assert registration and await client.get("m") == row
+            assert copies_of(cluster, registration._held.id) == 1
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize("near", "az")
+def test_a_holder_attaches_keys_in_the_half_that_has_dropped_its_lease(near):
+    async def scenario(cluster):
+        await until_upgraded(cluster)
+        client = cluster.client()
+        async with client.lease(TTL_S, near=near) as lease:
+            await cluster.client().split("m")
+            await client.put("b", "", lease=lease)
+            await client.put("y", "", lease=lease)
+            await cluster.sleep(2 * TTL_S)
+            assert not lease.lost and await client.count() == 2
+        assert await client.count() == 0
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize(("knows_homes", "copies"), [(True, 1), (False, 2)], ids=["this SDK", "the SDK of 0.10"])
+def test_a_holder_that_has_found_its_lease_by_id_keeps_it(knows_homes, copies, monkeypatch):
+    if not knows_homes:  # Such a client addresses the lease by the first key of its shard.
+        monkeypatch.setattr(lease_responses, "stable_key", lambda lease: b"")
+
+    async def scenario(cluster):
+        await until_upgraded(cluster)
+        first = cluster.client()
+        granted = first.lease(TTL_S, near="z")
+        await granted.grant(renew=False)
+        await first.put("z", "", lease=granted)
+
+        async with cluster.client().lease(TTL_S, id=granted.id) as taken:
+            await first.split("m")
+            await cluster.sleep(2 * TTL_S)
+            assert not taken.lost and await first.get("z") is not None
+            assert copies_of(cluster, granted.id) == copies
+        assert await first.get("z") is None
+
+    run(scenario, size=1)
