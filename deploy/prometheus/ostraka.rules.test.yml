@@ -360,6 +360,7 @@ tests:
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="majority_in_one_zone"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="not_catching_up"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="shards_running_out"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="shard_large"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="split_threshold_low"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="scrub_postponed"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="certificate_expiring"}', values: "0x9 1x70"}
@@ -379,6 +380,7 @@ tests:
           - {labels: '{alertname="OstrakaMajorityInOneZone"}', value: 1}
           - {labels: '{alertname="OstrakaNotCatchingUp"}', value: 1}
           - {labels: '{alertname="OstrakaShardsRunningOut"}', value: 1}
+          - {labels: '{alertname="OstrakaShardLarge"}', value: 1}
           - {labels: '{alertname="OstrakaSplitThresholdLow"}', value: 1}
           - {labels: '{alertname="OstrakaScrubPostponed"}', value: 1}
           - {labels: '{alertname="OstrakaCertificateExpiring"}', value: 1}

@@ -10,7 +10,7 @@ import pytest
 from ostraka_server.api.grpc.grpcio_server import COUNT_INTERVAL_S, ConnectionLimit
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.config import Address, Limits, Split
-from ostraka_server.status.problems import of_certificate, of_shards, of_split_settings
+from ostraka_server.status.problems import of_certificate, of_shard_sizes, of_shards, of_split_settings
 
 DAY_S = 86_400
 
@@ -49,6 +49,31 @@ def test_a_tiny_split_threshold_is_reported_with_its_likely_unit(size, meant):
     problems = list(of_split_settings("n1", Split(above_bytes=size)))
     assert [each.message.split('"')[1] for each in problems] == meant
     assert all(each.warning for each in problems)
+
+
+@pytest.mark.parametrize(
+    ("keys", "gib", "state", "excess"),
+    [
+        (5_000_000, 5, {}, []),
+        (5_000_001, 1, {}, ["5,000,000 keys"]),
+        (1000, 6, {}, ["5 GiB of data"]),
+        (9_000_000, 6, {"above_bytes": 20 << 30}, []),
+        (9_000_000, 6, {"is_pinned": True}, []),
+        (9_000_000, 6, {"has_foreign_keys": True}, []),
+    ],
+)
+def test_a_shard_is_reported_if_it_is_large_and_should_be_split(keys, gib, state, excess):
+    key_range = SimpleNamespace(is_pinned=state.get("is_pinned"))
+    hosted = SimpleNamespace(
+        has_own_store=True,
+        present_bytes=gib << 30,
+        store=SimpleNamespace(rows=keys),
+        reclaimer=SimpleNamespace(has_foreign_keys=state.get("has_foreign_keys")),
+        group=SimpleNamespace(machine=SimpleNamespace(key_range=key_range)),
+    )
+    problems = list(of_shard_sizes(SimpleNamespace(hosted={3: hosted}), Split(above_bytes=state.get("above_bytes", 0))))
+    assert [each.message.split(", so")[0].removeprefix("Shard 3 has more than ") for each in problems] == excess
+    assert all(each.warning and "ostraka split --shard 3" in each.message for each in problems)
 
 
 @pytest.mark.deep

@@ -495,6 +495,16 @@ groups:
           description: "Automatic splits are slow, and stop at 112 shards. Raise the thresholds, or restore a backup with fewer shards."
           runbook: "docs/operate/runbook.md#ostrakashardsrunningout"
 
+      - alert: OstrakaShardLarge
+        expr: max by (job) (ostraka_problem{kind="shard_large"}) == 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has a shard with more than 5 million keys or 5 GiB"
+          description: "Restarts, repairs and checks of that shard take long. `ostraka health` names it, and the split that divides it."
+          runbook: "docs/operate/runbook.md#ostrakashardlarge"
+
       # There is no delay, because the splits that the setting causes cannot be undone.
       - alert: OstrakaSplitThresholdLow
         expr: ostraka_problem{kind="split_threshold_low"} == 1

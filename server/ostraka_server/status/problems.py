@@ -38,6 +38,10 @@ QUOTAS_NAMED_MAX = 10
 OTHER_QUOTAS = "others"
 """The instance that stands for all exceeded quotas that are not named."""
 
+ADVISED_KEYS = 5_000_000
+ADVISED_BYTES = 5 << 30
+"""The manual advises splitting a shard that has more keys or more current data."""
+
 log = logging.getLogger("ostraka.node")
 
 
@@ -84,6 +88,7 @@ class Kind(StrEnum):
     WOULD_NOT_RESTART = auto()
     FILES_DELETED = auto()
     CPU_STARVED = auto()
+    SHARD_LARGE = auto()
 
     def problem(self, message: str, summary: str, instance: bytes | str = "") -> Finding:
         """Build a problem of this kind. Most are warnings, which do not make the cluster degraded."""
@@ -306,6 +311,29 @@ def of_shards(table: RoutingTable) -> Iterator[Finding]:
             "split.above_bytes and split.above_operations if they are set. To return to fewer shards, restore a "
             "backup into a new cluster with `ostraka restore --shards`.",
             "the cluster was running out of shards",
+        )
+
+
+def of_shard_sizes(replicas: Replicas, settings: Split) -> Iterator[Finding]:
+    """Yield a problem for each shard that should be split. All replicas give the same message, which is shown once."""
+    for group, hosted in replicas.hosted.items():
+        # A store counts the keys of both shards for a while after a split, and a pinned shard cannot be split.
+        if not hosted.has_own_store or hosted.reclaimer.has_foreign_keys or hosted.group.machine.key_range.is_pinned:
+            continue
+
+        if hosted.present_bytes <= settings.above_bytes:  # The operator has chosen a size.
+            continue
+        if hosted.store.rows > ADVISED_KEYS:
+            excess = f"{ADVISED_KEYS:,} keys"
+        elif hosted.present_bytes > ADVISED_BYTES:
+            excess = f"{ADVISED_BYTES >> 30} GiB of data"
+        else:
+            continue
+        yield Kind.SHARD_LARGE.problem(
+            f"Shard {group} has more than {excess}, so its restarts, repairs and checks take long. Read `ostraka docs "
+            f"shards`, and split it with `ostraka split --shard {group}`. A split is permanent.",
+            f"shard {group} was larger than advised",
+            instance=str(group),
         )
 
 
