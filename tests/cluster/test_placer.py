@@ -164,10 +164,10 @@ def test_a_rolling_restart_prolongs_neither_the_repair_delay_nor_a_drain() -> No
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize(("replicas", "voters"), [(0, 5), (3, 3)])
-def test_a_new_cluster_keeps_all_founders_as_voters_unless_a_factor_is_set(replicas: int, voters: int) -> None:
+@pytest.mark.parametrize(("size", "replicas", "voters"), [(4, 0, 3), (5, 0, 5), (6, 0, 3), (5, 3, 3)])
+def test_a_new_cluster_has_three_replicas_unless_it_has_five_founders(size: int, replicas: int, voters: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await sharded(cluster)
         assert (report(cluster.nodes[0]).replication_factor, len(cluster.voters(1))) == (voters, voters)
 
-    run(scenario, size=5, placement=Placement(replicas=replicas))
+    run(scenario, size=size, placement=Placement(replicas=replicas))

@@ -9,7 +9,7 @@ from ostraka.v1.cluster_pb2 import ShardMove
 from ostraka_server.config.sections import Placement
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import MINIMUM
-from ostraka_server.membership.directory import Directory, NodeId
+from ostraka_server.membership.directory import USUAL_REPLICATION_FACTOR, Directory, NodeId
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.admission.member_levels import MemberLevels
@@ -109,10 +109,12 @@ class Survey:
         """Return the directory. Until one is stored, this has the replication factor that the first one will have."""
         directory = self._roster.directory
 
-        # The setting applies only if this process has formed the cluster, so it never changes an upgraded one.
-        # A leader that restarts within moments of the formation therefore uses the default.
-        if not directory.is_stored and self._settings.replicas and self._levels.formed_with >= MINIMUM:
-            directory = replace(directory, replication_factor=self._settings.replicas)
+        # The factor is chosen only if this process has formed the cluster, so that of an upgraded one never changes.
+        # A leader that restarts within moments of the formation therefore keeps a replica on every founder.
+        if not directory.is_stored and self._levels.formed_with >= MINIMUM:
+            # Five nodes are usually meant to survive two failures. Other numbers are meant to add capacity.
+            default = 5 if len(directory.nodes) == 5 else USUAL_REPLICATION_FACTOR
+            directory = replace(directory, replication_factor=self._settings.replicas or default)
 
         nodes = tuple(replace(node, contact=self._roster.contact(node)) for node in directory.nodes)
         return replace(directory, nodes=nodes)

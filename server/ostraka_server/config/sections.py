@@ -216,7 +216,7 @@ class Placement:
         int,
         About(
             "Replication factor of a newly formed cluster: the number of nodes that store each shard. Use 1, 3, 5 or "
-            "7. With 0, the factor is 3 or the number of members, whichever is greater. Use `ostraka placement "
+            "7. With 0, the factor is 5 if there are exactly five members, and otherwise 3. Use `ostraka placement "
             "--replicas` to change the factor of an existing cluster.",
             low=0,
             high=max(REPLICATION_FACTORS),

@@ -20,8 +20,8 @@ DIRECTORY_BYTES_MAX = 300 << 10
 """No node is admitted beyond this size, which thousands of replacements reach. Every Hello must hold the directory and
 two log positions for each of its nodes, and a Hello that is too large would disconnect all nodes."""
 
-REPLICATION_FACTOR_MIN = 3
-"""The default replication factor. A cluster with more founders uses their number, to keep its fault tolerance."""
+USUAL_REPLICATION_FACTOR = 3
+"""The factor of a new cluster, unless its settings or its five founders call for another one."""
 
 LINEAGE_SHIFT = 32
 """A recovery raises the directory's version at this bit position and above, so that no lost version is reused."""
@@ -126,9 +126,12 @@ class Directory:
 
     @classmethod
     def of_founders(cls, founders: Iterable[NodeRecord]) -> Directory:
-        """Return the directory of a cluster that has not stored one yet."""
+        """Return the directory of a cluster that has not stored one yet.
+
+        Every founder has every shard. The factor keeps that fault tolerance, unless the cluster is known to be new.
+        """
         nodes = tuple(founders)
-        return cls(0, nodes, max(REPLICATION_FACTOR_MIN, len(nodes)))
+        return cls(0, nodes, max(USUAL_REPLICATION_FACTOR, len(nodes)))
 
     @property
     def is_stored(self) -> bool:

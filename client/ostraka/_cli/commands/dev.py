@@ -59,7 +59,7 @@ START_OPTIONS = ("nodes", "replicas", "zones", "base_port", "split_at", "tls", "
 @click.option(
     "--replicas",
     type=click.Choice(FACTORS),
-    help="Number of nodes that store each shard of a new cluster. By default, every node stores every shard.",
+    help="Number of nodes that store each shard of a new cluster. The default is 5 with five nodes, and otherwise 3.",
 )
 @click.option("--zones", type=click.IntRange(1, 9), help="Assign the nodes to this many zones, named z1, z2, ...")
 @click.option(
