@@ -15,7 +15,7 @@ from ostraka._cli.output.console import note, printable
 from ostraka._cli.output.messages import as_json
 from ostraka._cli.output.nodes import completed_fraction, move_json, move_lines, obstacles, progress_line
 from ostraka._cli.output.phrases import counted, duration
-from ostraka._cli.output.placement import leader_share, preference
+from ostraka._cli.output.placement import leader_share, preference, unused_nodes
 from ostraka._cli.output.progress import status_display
 from ostraka._cli.parameters import Seconds, stacked
 from ostraka._cli.session import Session
@@ -245,6 +245,9 @@ def _print_result(
     else:
         lines = [change.result + ("" if change.summary is None else f"; {change.summary(final)}")]
     session.print(document, "\n".join(map(printable, lines)))
+
+    if final is not None and response.joining and (unused := unused_nodes(final)):
+        note(printable(f"Note: {'. '.join(unused)}."))
 
 
 async def _add_nodes(client: Client, names: Sequence[str], dry_run: bool) -> ChangeResponse:

@@ -132,3 +132,15 @@ def test_the_preferred_zones_are_set_explained_and_cleared(command: Command, clu
 def test_invalid_arguments_send_nothing(command: Command, cluster: FakeCluster, line: str) -> None:
     assert command(*line.split()).code == 2
     assert not cluster.membership.requests
+
+
+def test_nodes_that_stay_empty_are_named_with_the_split_that_uses_them(command: Command, cluster: FakeCluster) -> None:
+    report = cluster.membership.report
+    assert command("placement").out.decode().splitlines()[-3:] == [
+        "Unused:",
+        "  n4 stores no data, because each shard uses only 3 nodes, and 4 nodes need at least 2 shards",
+        "  `ostraka split --shard 1` divides the largest shard permanently; read `ostraka docs shards` first",
+    ]
+
+    report.shards.add(shard=2, voters=["n1", "n2", "n3"], live_voters=["n1", "n2", "n3"], wanted_voters=3)
+    assert b"Unused" not in command("placement").out

@@ -138,4 +138,30 @@ def test_invalid_split_arguments_send_nothing(arguments: tuple[str, ...], ostrak
 def test_a_binary_key_is_sent_unchanged(ostraka: Runner, client: FakeClient) -> None:
     outcome = ostraka("split", b"\xff\n".decode("utf-8", "surrogateescape"))
     assert outcome == (0, b"shard 2 begins with \\xff\\x0a\n", b"")
-    assert client.calls[0] == ("split", b"\xff\n", None)
+    assert ("split", b"\xff\n", None) in client.calls
+
+
+def test_a_key_that_is_the_number_of_a_shard_needs_a_confirmation(ostraka: Runner, client: FakeClient) -> None:
+    serve(client, b"")
+    outcome = ostraka("split", "1")
+    assert outcome.code == Exit.USAGE and b"--shard 1" in outcome.err and b"--yes" in outcome.err
+    assert client.calls == [("shards",), ("close",)]
+    assert ostraka("split", "1", "--yes").code == ostraka("split", "2").code == 0
+
+
+@pytest.mark.parametrize(
+    ("keys", "key", "remark"),
+    [
+        ("", "m", b"Note: shards 1-2 have no keys yet.\n"),
+        ("a", "m", b"Note: shard 2 has no keys yet.\n"),
+        ("mz", "m", b"Note: shard 1 has no keys yet.\n"),
+        ("am", "m", b""),
+        ("", "x", b""),
+    ],
+)
+def test_a_split_reports_an_empty_side(keys: str, key: str, remark: bytes, ostraka: Runner, client: FakeClient) -> None:
+    serve(client, b"", b"x")
+    for each in keys:
+        ostraka("put", each, "value")
+    outcome = ostraka("split", key)
+    assert (outcome.code, outcome.err) == (0, remark)

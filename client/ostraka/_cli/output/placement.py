@@ -1,6 +1,7 @@
 """Describes where the shards are stored, as a summary and as a map with one row for each node."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from math import ceil
 from typing import NamedTuple
 
 from ostraka._cli.output.nodes import displaced_leaders, group_lines, groups_by_text, move_progress, obstacles
@@ -172,11 +173,32 @@ def sections(report: NodesResponse) -> Iterator[tuple[str, list[str]]]:
         "Moving": [_running_move(move) for move in report.moves if move.running],
         "Planned": _planned(report),
         "Blocked": _blocked(report),
+        "Unused": unused_nodes(report),
         "Leaders elsewhere": displaced_leaders(report.shards),
         "Avoided as leaders": _avoided_leaders(report.shards),
         "No automatic moves": [report.suspended] if report.suspended else [],
     }
     yield from ((heading, lines) for heading, lines in found.items() if lines)
+
+
+def unused_nodes(report: NodesResponse) -> list[str]:
+    """Name the nodes that stay empty because the cluster has too few shards, and the split that would use them."""
+    shards = [shard for shard in report.shards if not _is_system_group(shard)]
+    usable = [node for node in admitted(report) if node.state == Node.ACTIVE and node.reachable and not node.drained]
+    used = {name for shard in shards for name in shard.voters}
+    used.update(name for move in report.moves if move.shard for name in move.to_nodes)
+    empty = [node.node for node in usable if node.node not in used]
+    factor = report.replication_factor
+    if not (empty and shards) or len(shards) * factor >= len(usable):
+        return []
+
+    largest = max(shards, key=lambda shard: shard.bytes)
+    return [
+        f"{', '.join(empty)} {'stores' if len(empty) == 1 else 'store'} no data, because each shard uses only "
+        f"{counted(factor, 'node')}, and {len(usable)} nodes need at least {ceil(len(usable) / factor)} shards",
+        f"`ostraka split --shard {largest.shard}` divides the largest shard permanently; read `ostraka docs shards` "
+        "first",
+    ]
 
 
 def _under_replicated(report: NodesResponse) -> list[str]:

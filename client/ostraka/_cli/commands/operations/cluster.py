@@ -8,14 +8,16 @@ from typing import Any
 import click
 
 from ostraka._cli.node_status import request_with_shards, with_states
-from ostraka._cli.output.console import printable
+from ostraka._cli.output.console import note, printable
 from ostraka._cli.output.messages import as_json, hexadecimal
 from ostraka._cli.output.nodes import move_json, notes, state_of, voter_change
 from ostraka._cli.output.phrases import numbers
 from ostraka._cli.output.printer import Note, Table
 from ostraka._cli.session import Session, pass_session
-from ostraka._protocol.health.reports import by_name, has_only_voters
-lazy from ostraka.v1.cluster_pb2 import Member, Node, Shard, ShardMove, StatusResponse
+from ostraka._protocol.health.reports import by_name, groups_named, has_only_voters
+from ostraka.errors import OstrakaError
+lazy from ostraka.aio import Client
+lazy from ostraka.v1.cluster_pb2 import Member, Node, Shard, ShardMove, SplitResponse, StatusResponse
 
 MEMBER_COLUMNS = ("NODE", "CLIENTS", "REPLICAS", "HTTP", "STATE", "GROUP:REPLICA")
 SHARD_COLUMNS = (
@@ -173,9 +175,12 @@ def _move_cell(move: ShardMove | None) -> str:
 @click.option(
     "--shard", type=click.IntRange(1, 2**32 - 1), help="Split this shard in the middle of its keys, instead of at KEY."
 )
+@click.option("--yes", is_flag=True, help="Confirm a KEY that is also the number of a shard.")
 @pass_session
-def split(session: Session, key: str | None, shard: int | None) -> None:
+def split(session: Session, key: str | None, shard: int | None, yes: bool) -> None:
     """Split a shard so that a new shard starts at KEY.
+
+    A split is permanent, because shards cannot be merged. To name a shard by its number, use --shard.
 
     The new shard takes over KEY and all later keys of the shard that currently contains KEY. Both shards keep serving
     requests during the split. If a shard already starts at KEY, nothing changes. See `ostraka docs shards` for how
@@ -188,8 +193,47 @@ def split(session: Session, key: str | None, shard: int | None) -> None:
     """
     if (key is None) == (shard is None):
         raise click.UsageError("specify either KEY, the first key of the new shard, or --shard, the shard to split")
-    result = session.run(lambda client: client.split(None if key is None else os.fsencode(key), shard=shard))
+    if yes and key is None:
+        raise click.UsageError("--yes requires KEY")
+
+    if key is None:
+        result = session.run(lambda client: client.split(None, shard=shard))
+        remark = None
+    else:
+        result, remark = session.run(lambda client: _split_at(client, os.fsencode(key), is_confirmed=yes))
     session.print(as_json(result), f"shard {result.shard} begins with {printable(result.key)}")
+    if remark is not None:
+        note(remark)
+
+
+async def _split_at(client: Client, key: bytes, *, is_confirmed: bool) -> tuple[SplitResponse, str | None]:
+    """Split at a key. Return the response, and a remark if either of the two shards is empty."""
+    before = [shard for shard in (await client.shards()).shards if shard.shard]  # Group 0 is not a shard.
+    if not is_confirmed and any(key == b"%d" % shard.shard for shard in before):
+        number = key.decode()
+        raise click.UsageError(
+            f'this would split permanently at the key "{number}", which is also the number of a shard: run `ostraka '
+            f"split --shard {number}` to split that shard in the middle, or add --yes if you mean the key"
+        )
+
+    result = await client.split(key)
+    parent = next((shard for shard in before if shard.start < key and (not shard.end or key < shard.end)), None)
+    if parent is None or parent.shard == result.shard:  # A shard already started at the key.
+        return result, None
+
+    ranges = {parent.shard: (parent.start, key), result.shard: (key, parent.end)}
+    empty = [shard for shard, (start, end) in ranges.items() if await _is_known_empty(client, start, end)]
+    if not empty:
+        return result, None
+    return result, f"Note: {groups_named(empty)} {'has' if len(empty) == 1 else 'have'} no keys yet."
+
+
+async def _is_known_empty(client: Client, start: bytes, end: bytes) -> bool:
+    """Return whether a range has no keys. The result is False if it cannot be read, for example without permission."""
+    try:
+        return not [row async for row in client.range(start or None, end or None, limit=1, keys_only=True)]
+    except OstrakaError:
+        return False
 
 
 @click.command("transfer-leader")

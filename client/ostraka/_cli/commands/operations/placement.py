@@ -65,8 +65,8 @@ def placement(
     """Show or configure the placement of shards on nodes.
 
     Without options, the command lists the nodes, draws a map of their replicas, and shows the moves that are running or
-    planned, why a shard is blocked, and why a leader is outside the preferred zone. FREE is the disk space beyond the
-    node's reserve.
+    planned, why a shard is blocked, why a node stores no data, and why a leader is outside the preferred zone. FREE is
+    the disk space beyond the node's reserve.
 
     The cluster moves replicas automatically to repair shards, to use more zones, to free disk space and to balance the
     nodes. During a pause, only the moves that commands request take place. A change is displayed until its moves are
