@@ -1,13 +1,20 @@
 """`ostraka dev` reports a node as ready only once it has the requested shards."""
 
+import ssl
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
+from ostraka._cli import certificate_authority
 from ostraka._cli.commands import dev
 from ostraka._cli.dev import probe
 from ostraka.errors import ConnectionLost
 from ostraka.testing._devcluster.plan import plan
+from ostraka.testing._devcluster.ports import HOST
 from tests.cli.fakes import FakeClient
 
 (NODE,) = plan(1, Path("unused"), 7400)
@@ -67,3 +74,23 @@ def test_no_shard_may_have_more_than_the_requested_replicas(client: FakeClient) 
     assert probe.is_ready(NODE, [], replicas=3)
     client.failures = [ConnectionLost("connection refused")]
     assert not probe.is_ready(NODE, [], replicas=3)
+
+
+def test_the_probe_accepts_a_ca_without_key_usage_as_nodes_do(tmp_path, monkeypatch) -> None:
+    class Pending(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.wfile.write(b"HTTP/1.0 503 Unavailable\r\n\r\nostraka node add")
+
+    with monkeypatch.context() as patch:  # `openssl req -x509` creates such a CA.
+        other_extension = x509.InhibitAnyPolicy(0)
+        patch.setattr(certificate_authority, "_usage", lambda **_: other_extension)
+        ca = certificate_authority.Authority.load_or_create(tmp_path / "ca.crt", tmp_path / "ca.key", "mine")
+    ca.sign(tmp_path / "n1.crt", tmp_path / "n1.key", "n1", [HOST], days=1)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "n1.crt", tmp_path / "n1.key")
+    monkeypatch.setattr(probe, "_HTTP_TIMEOUT_S", 60)
+
+    with HTTPServer((HOST, 0), Pending) as server, ThreadPoolExecutor(1) as pool:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        pool.submit(server.handle_request)
+        assert probe.is_pending(replace(NODE, certs=tmp_path, http_port=server.server_port))
