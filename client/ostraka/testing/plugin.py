@@ -4,14 +4,15 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
-lazy from ostraka import aio
-lazy from ostraka._blocking.client import Client
-lazy from ostraka.testing._cluster import Cluster
-lazy from ostraka.testing._pool import Pool
+if TYPE_CHECKING:  # A lazy import would not stay lazy, because pytest reads every attribute of a plugin.
+    from ostraka import aio
+    from ostraka._blocking.client import Client
+    from ostraka.testing._cluster import Cluster
+    from ostraka.testing._pool import Pool
 
 __all__ = [
     "ostraka_aio_client",
