@@ -247,8 +247,6 @@ arrived.wait()
 @needs_fork
 def test_a_process_forked_after_the_first_call_works_and_a_closed_client_stays_closed() -> None:
     program = """
-import warnings
-warnings.simplefilter("ignore", DeprecationWarning)  # Python warns about a fork in a process with threads.
 attempt(client)
 def work():
     attempt(client)

@@ -27,12 +27,13 @@ def started(work: Callable[[], object]) -> Future[object]:
 
 
 SETTING = """
-import os, sys, threading
+import os, sys, threading, warnings
 from ostraka import Client, errors
 from tests.rigs.transport.cluster import FakeCluster
 def child_of(work):
     sys.stdout.flush()
-    child = os.fork()
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # The process may have threads.
+        child = os.fork()
     if child == 0:
         work()
         sys.stdout.flush()

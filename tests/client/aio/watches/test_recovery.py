@@ -119,16 +119,13 @@ async def test_a_fork_in_the_middle_of_a_revision_completes_it(cluster, client, 
 @pytest.mark.deep
 def test_a_process_that_is_forked_during_an_outage_reads_the_inherited_cache() -> None:
     program = """
-import logging, os
+import logging
 logging.disable()
 client.put("key", "on")
 cache = client.cache("key")
 for node in cluster.nodes:
     node.behaviour = lambda call: None
-if not (child := os.fork()):
-    print(cache.text("key"), cache.current, flush=True)
-    os._exit(0)
-os.waitpid(child, 0)
+child_of(lambda: print(cache.text("key"), cache.current))
 """
     assert printed(WATCHED_SETTING + program) == ["on False"]
 
