@@ -91,9 +91,8 @@ def _is_outside_libraries(module: object) -> bool:
     if location is None:
         return False
     path = Path(location)
-    return not path.is_relative_to(sysconfig.get_path("stdlib")) and {"site-packages", "dist-packages"}.isdisjoint(
-        path.parts
-    )
+    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+    return not is_installed and not path.is_relative_to(sysconfig.get_path("stdlib"))
 
 
 def _run_lazy_import(name: str, run: Callable[[], object]) -> None:
