@@ -34,7 +34,7 @@ class Effect(Enum):
 READ, WRITE, READ_WRITE, LOCK, ADMIN, EXEMPT, NESTS, NODES, *NEUTRAL = Effect
 DATA, VIEW, LEASE, ROUTE, DELIVERY, REPLACED, SELF, RESTRICTED = NEUTRAL
 
-_FRESHNESS = "strength revision max_staleness_ms min_revision at_unix_ms unconfirmed"
+_FRESHNESS = "strength revision ahead max_staleness_ms min_revision at_unix_ms unconfirmed"
 
 _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     # Envelopes
@@ -58,17 +58,19 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "CloseRequest": {ROUTE: "shard", DELIVERY: "client"},
     # Keys
     "GetRequest": {READ: "key", VIEW: _FRESHNESS},
-    "GetsRequest": {READ: "keys", VIEW: "unconfirmed revision", DELIVERY: "any_shards takes_columns"},
+    "GetsRequest": {READ: "keys", VIEW: "unconfirmed revision ahead", DELIVERY: "any_shards takes_columns"},
     "RangeRequest": {
         READ: "key range_end",
         EXEMPT: "count_only without_count",
         VIEW: f"{_FRESHNESS} position limit keys_only sort_order sort_target "
-        "min_mod_revision max_mod_revision min_create_revision max_create_revision key_filter",
+        "min_mod_revision max_mod_revision min_create_revision max_create_revision key_filter takes_ahead",
     },
     "KeyFilter": {VIEW: "suffix offset below"},
     "Position": {VIEW: "parts end cluster"},
-    "Position.Part": {VIEW: "start revision same_shard"},
-    "SnapshotRequest": {ROUTE: "ranges", VIEW: "at_unix_ms"},  # The result names only keys that the user may read.
+    "Position.Part": {VIEW: "start revision same_shard ahead"},
+    "RevisionRange": {VIEW: "after through"},
+    # The result names only keys that the user may read.
+    "SnapshotRequest": {ROUTE: "ranges", VIEW: "at_unix_ms takes_ahead"},
     "SnapshotRequest.Range": {ROUTE: "start end"},
     "TtlRequest": {READ: "key"},
     "PutRequest": {WRITE: "key", READ: "prev_kv", DATA: "value"},
@@ -95,7 +97,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     },
     "WatchRequest": {
         READ: "key range_end",
-        VIEW: "after after_revision until until_revision initial prev_kv no_puts no_deletes",
+        VIEW: "after after_revision until until_revision initial prev_kv no_puts no_deletes takes_ahead",
     },
     # Queues. A receipt names its queue.
     "PutFencedJobRequest": {NESTS: "put fences", DELIVERY: "seen_time"},

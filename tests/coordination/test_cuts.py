@@ -1,4 +1,4 @@
-"""A model of the rules for snapshots: the real timelines and search, under random schedules and clocks hours apart."""
+"""A model of the rules for snapshots: the real stamps and search, under random schedules and clocks hours apart."""
 
 from collections.abc import Generator, Iterator
 from itertools import count
@@ -8,11 +8,9 @@ from typing import Any
 import pytest
 
 from ostraka.checking._snapshots import Property, VersionedCall, check_snapshots
-from ostraka.v1.common_pb2 import Position
 from ostraka.v1.snapshot_pb2 import CutRequest, CutResponse
-from ostraka_server.calls.call import NODE
 from ostraka_server.coordination import cuts
-from ostraka_server.coordination.snapshots import fill_position
+from ostraka_server.machine.mvcc.stamps import Resolved, Stamps
 from ostraka_server.machine.mvcc.timeline import Timeline
 from tests.tiers import scaled
 
@@ -25,6 +23,7 @@ type Process = Generator[None, Any, Any]
 class Shard:
     def __init__(self) -> None:
         self.timeline = Timeline()
+        self.stamps = Stamps()
         self.wall_ms = 1000 * HOUR_MS
         self.time_min = 0
         self.states: list[dict[str, int]] = [{}, {}]
@@ -41,13 +40,18 @@ class Shard:
         self.timeline.advance(self.wall_ms, max(seen, self.time_min))
         return self.timeline.now
 
-    def increment(self, keys: list[str], commit_time: int | None = None) -> None:
+    def increment(self, keys: list[str], commit_time: int | None = None, stage_time: int = 0) -> None:
         if keys:
             self.states.append(self.states[-1] | {key: self.states[-1].get(key, 0) + 1 for key in keys})
             if commit_time is not None:
-                written = [(key.encode(), key.encode() + b"\0") for key in keys]
-                self.timeline.note_resolved(commit_time, self.revision, written)
-            self.timeline.note_change(self.revision - 1, self.wall_ms)
+                self.stamps.note_resolved(Resolved(self.revision - 1, [0], commit_time, min(stage_time, commit_time)))
+            self.stamps.note(self.revision - 1, self.timeline.now, self.wall_ms, 0)
+
+    def state(self, response: CutResponse) -> dict[str, int]:
+        versions = dict(self.states[response.revision])
+        for ahead in response.ahead:
+            versions.update(self.states[ahead.through].items() - self.states[ahead.after].items())
+        return versions
 
 
 class Model:
@@ -112,8 +116,9 @@ class Model:
         for _ in range(self.random.choice((0, 1, 8))):
             yield
         shard.begin_entry(0 if self.without == "commit times" else time)
+        staged, _ = shard.claims[keys[0]]
         written = [key for key in keys if shard.claims.pop(key)[1]]
-        shard.increment(written, None if self.without == "late parts" else time)
+        shard.increment(written, None if self.without == "late parts" else time, staged)
 
     def _reader(self) -> Iterator[None]:
         while True:
@@ -122,12 +127,8 @@ class Model:
             ranges = [(name.encode(), name.encode() + b"~") for name in names]
             states = yield from self._search(ranges)
 
-            position = Position()
-            fill_position(position, ranges, states, NODE)
-            versions = {}
-            for key in (key for key in KEYS if key[0] in names):
-                revision = [part.revision for part in position.parts if part.start <= key.encode()][-1]
-                versions[key] = self.shards[key[0]].states[revision].get(key, 0)
+            found = {name: self.shards[name].state(state) for name, state in zip(names, states, strict=True)}
+            versions = {key: found[key[0]].get(key, 0) for key in KEYS if key[0] in names}
             self.calls.append(VersionedCall(-1, began, next(self._stamps), versions, {}, is_snapshot=True))
 
     def _search(self, ranges: list[cuts.Keys]) -> Process:
@@ -159,13 +160,13 @@ class Model:
             yield
 
         now = shard.timeline.now
-        state = shard.timeline.recent_state(min(request.time or now, now), shard.revision)
-        response = CutResponse(now=now, revision=state.revision)
+        cut = min(request.time or now, now)
+        response = CutResponse(now=now, revision=shard.stamps.revision_at(cut, shard.revision))
         response.final_through = min([now, *(time - 1 for time in staged())])
         if self.without == "rounds":
             response.final_through = 1 << 62
-        for late in state.late:
-            response.late.add(start=late.start, end=late.end, revision=late.revision)
+        for after, through in shard.stamps.ahead_at(cut):
+            response.ahead.add(after=after, through=through)
         return response
 
 
@@ -191,21 +192,3 @@ def test_every_read_is_a_snapshot_and_ends_within_a_few_rounds() -> None:
 )
 def test_each_rule_is_needed(without: str, violates: Property) -> None:
     assert any(Model(seed, without).run() is violates for seed in range(50))
-
-
-@pytest.mark.parametrize(
-    ("late", "parts"),
-    [
-        ([(b"c", b"d")], {b"a": 1, b"c": 2, b"d": 1}),
-        ([(b"a", b"b"), (b"b", b"c")], {b"a": 2, b"b": 2, b"c": 1}),
-        ([(b"c", b"f"), (b"d", b"e")], {b"a": 1, b"c": 2, b"f": 1}),
-        ([(b"c", b"e"), (b"d", b"f")], {b"a": 1, b"c": 2, b"f": 1}),
-        ([(b"c", b"e"), (b"d", b""), (b"g", b"h")], {b"a": 1, b"c": 2}),
-    ],
-)
-def test_a_position_has_parts_for_the_late_keys(late: list[cuts.Keys], parts: dict[bytes, int]) -> None:
-    state = CutResponse(revision=1, late=[CutResponse.Late(start=start, end=end, revision=2) for start, end in late])
-    position = Position()
-    fill_position(position, [(b"a", b"")], [state], NODE)
-    assert [(part.start, part.revision) for part in position.parts] == list(parts.items())
-    assert [part.same_shard for part in position.parts] == [start != b"a" for start in parts]

@@ -15,8 +15,10 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.cut_responses import fill_cut
 from ostraka_server.calls.request_levels import GUARDED, IGNORABLE
 from ostraka_server.commands.results import Rejected
+from ostraka_server.commands.table import request_in
 from ostraka_server.commands.validation import check_snapshot
 from ostraka_server.levels import HIGHEST, MINIMUM
+from ostraka_server.machine.mvcc.dating import Reading
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.upgrade import schema
 from tests.upgrade.generated import names, names_in, paths
@@ -163,11 +165,20 @@ def names_in_a_pin():
 def names_in_a_snapshot():
     """Check the reads of a snapshot, and return their names. They need ordered ranges, which generated ones lack."""
     keys = {"start": b"a", "end": b"c"}
-    snapshot = Command(snapshot={"ranges": [keys], "at_unix_ms": 1})
-    cut = Command(cut={**keys, "time": 1, "at_unix_ms": 1, "raises_clock": True})
+    snapshot = Command(snapshot={"ranges": [keys], "at_unix_ms": 1, "takes_ahead": True})
+    cut = Command(cut={**keys, "time": 1, "at_unix_ms": 1, "raises_clock": True, "is_lower_bound": True})
     assert check_snapshot(snapshot.snapshot) is None
-    assert fill_cut(CutResponse(), cut.cut, empty_machine()) is None
-    return names_in(snapshot) | names_in(cut)
+    assert fill_cut(CutResponse(), cut.cut, empty_machine(), lambda: Reading(1, 1, 1)) is None
+
+    state = {"revision": 1, "ahead": [{"after": 2, "through": 3}]}
+    reads = [
+        Command(get={"key": b"a", **state}),
+        Command(gets={"keys": [b"a"], **state}),
+        Command(range={"key": b"a", **state}),
+        Command(range={"key": b"a", "position": {"parts": [state]}}),
+    ]
+    assert not any(spec.check(request) for spec, request in map(request_in, reads))
+    return set().union(*map(names_in, (snapshot, cut, *reads)))
 
 
 @pytest.mark.deep

@@ -11,11 +11,23 @@ from google.protobuf.message import DecodeError
 from ostraka._util.byte_strings import Bytes, as_bytes
 from ostraka._util.public import public
 from ostraka.v1.common_pb2 import Position as Wire
+from ostraka.v1.common_pb2 import RevisionRange
 
 __all__ = ["Position"]
 
 CHECK_BYTES = 4
 """The length of the checksum in the text form of a `Position`. Truncated or altered text would describe other keys."""
+
+
+class PartRevision(int):
+    """The revision of a part that has revisions ahead. A read at this number includes them."""
+
+    ahead: Sequence[RevisionRange]
+
+
+def ahead_of(revision: int) -> Sequence[RevisionRange]:
+    """Return what a request needs as `ahead`, in addition to a revision that may be from a position."""
+    return revision.ahead if isinstance(revision, PartRevision) else ()
 
 
 @public("ostraka")
@@ -66,7 +78,7 @@ class Position:
             data = base64.urlsafe_b64decode(text.removeprefix("@").encode("ascii"))
             payload, checksum = data[:-CHECK_BYTES], data[-CHECK_BYTES:]
             wire = Wire.FromString(payload)
-            is_valid = text.startswith("@") and len(wire.parts) > 0 and checksum == _checksum(payload)
+            is_valid = text.startswith("@") and len(wire.parts) > 0 and checksum == _checksum(payload, wire)
         except ValueError, DecodeError:
             is_valid = False
 
@@ -76,7 +88,7 @@ class Position:
 
     def __str__(self) -> str:
         data = self._wire.SerializeToString(deterministic=True)
-        return "@" + base64.urlsafe_b64encode(data + _checksum(data)).decode("ascii")
+        return "@" + base64.urlsafe_b64encode(data + _checksum(data, self._wire)).decode("ascii")
 
     def __repr__(self) -> str:
         return f"Position.parse({str(self)!r})"
@@ -94,7 +106,10 @@ class Position:
         return hash(self._revisions_by_key())
 
     def _revisions_by_key(self) -> tuple[object, ...]:
-        parts = [(part.start, part.revision) for part in self._wire.parts]
+        parts = [
+            (part.start, part.revision, *((each.after, each.through) for each in part.ahead))
+            for part in self._wire.parts
+        ]
         return (*parts, self._wire.end)
 
     def _in_cluster(self, cluster: int) -> Self:
@@ -112,11 +127,15 @@ class Position:
 
     @property
     def revisions(self) -> Sequence[int]:
-        """The revision of each shard at its first key, in key order. `revision_of` is exact for every key."""
+        """The revision of each shard at its first key, in key order."""
         return [part.revision for part in self._wire.parts if not part.same_shard]
 
     def revision_of(self, key: Bytes) -> int:
         """Return the revision at which the shard that contains `key` was read.
+
+        A read at the result returns the key as it is at this position. A snapshot can include cross-shard transactions
+        that the shard has applied after this revision, so store the position instead of the number, and use `includes`
+        to compare it with the revision of a change.
 
         Raises:
             ValueError: `key` is outside the range that this position (one revision per shard) covers.
@@ -128,7 +147,21 @@ class Position:
             raise ValueError(f"the position does not cover the key {key!r}: use a position whose range includes it")
 
         following = bisect_right(parts, key, key=lambda part: part.start)
-        return parts[following - 1].revision
+        part = parts[following - 1]
+        if not part.ahead:
+            return part.revision
+        revision = PartRevision(part.revision)
+        revision.ahead = part.ahead[:]
+        return revision
+
+    def includes(self, key: Bytes, revision: int) -> bool:
+        """Return whether the change of `key` at `revision`, such as that of an event, is part of this position.
+
+        Raises:
+            ValueError: `key` is outside the range that this position covers.
+        """
+        reached = self.revision_of(key)
+        return revision <= reached or any(each.after < revision <= each.through for each in ahead_of(reached))
 
     def revision_of_range(self, start: Bytes, end: Bytes) -> int | None:
         """Return the revision at which a key range was read, or None if its keys were read at several revisions.
@@ -152,5 +185,6 @@ class Position:
         return None if contains_shard_boundary else revision
 
 
-def _checksum(data: bytes) -> bytes:
-    return crc32(data).to_bytes(CHECK_BYTES)
+def _checksum(data: bytes, wire: Wire) -> bytes:
+    # The SDK of 0.10 would silently ignore revisions ahead, so it must reject a text that has them.
+    return crc32(data, any(part.ahead for part in wire.parts)).to_bytes(CHECK_BYTES)

@@ -205,7 +205,7 @@ class ResponseHeader(_message.Message):
     """The shard's revision at the time of the response."""
     time: _builtins.int
     """A logical time that covers everything that the request has read or written. See Command.seen_time. It is 0 in a
-    cluster with one shard, and below feature level 17.
+    cluster with one shard.
     """
     def __init__(
         self,
@@ -240,6 +240,7 @@ class Position(_message.Message):
         START_FIELD_NUMBER: _builtins.int
         REVISION_FIELD_NUMBER: _builtins.int
         SAME_SHARD_FIELD_NUMBER: _builtins.int
+        AHEAD_FIELD_NUMBER: _builtins.int
         start: _builtins.bytes
         """The first key of this part. The part extends to the start of the next one."""
         revision: _builtins.int
@@ -248,16 +249,23 @@ class Position(_message.Message):
         """True if this part is in the same shard as the previous one. A snapshot has such parts for the keys of a
         cross-shard transaction that the shard has applied after later writes.
         """
+        @_builtins.property
+        def ahead(self) -> _containers.RepeatedCompositeFieldContainer[Global___RevisionRange]:
+            """Later revisions that belong to the part as well. See GetRequest.ahead. A node returns them only to a request with
+            `takes_ahead`, in place of the parts that have `same_shard`.
+            """
+
         def __init__(
             self,
             *,
             start: _builtins.bytes = ...,
             revision: _builtins.int = ...,
             same_shard: _builtins.bool = ...,
+            ahead: _abc.Iterable[Global___RevisionRange] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "same_shard", b"same_shard", "start", b"start"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead", b"ahead", "revision", b"revision", "same_shard", b"same_shard", "start", b"start"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -288,6 +296,30 @@ class Position(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Position: _TypeAlias = Position  # noqa: Y015
+
+@_typing.final
+class RevisionRange(_message.Message):
+    """The revisions of one shard that are higher than `after`, up to and including `through`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: _builtins.int
+    THROUGH_FIELD_NUMBER: _builtins.int
+    after: _builtins.int
+    through: _builtins.int
+    def __init__(
+        self,
+        *,
+        after: _builtins.int = ...,
+        through: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "through", b"through"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevisionRange: _TypeAlias = RevisionRange  # noqa: Y015
 
 @_typing.final
 class KeyValue(_message.Message):
@@ -352,6 +384,7 @@ class ErrorDetail(_message.Message):
     IS_USER_LIMIT_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
     reason: Global___Reason.ValueType
     surely_not_done: _builtins.bool
     """If true, this attempt was definitely not applied and never will be. If false, a write may have been applied."""
@@ -386,6 +419,8 @@ class ErrorDetail(_message.Message):
     """For OUT_OF_BOUNDS, the counter's current value, which is 0 if its key does not exist."""
     cluster: _builtins.int
     """With the status UNAUTHENTICATED, the id of the cluster that does not know the caller, or 0."""
+    time: _builtins.int
+    """If the error is the result of a write, such as OUT_OF_BOUNDS, the logical time of that write. See ResponseHeader.time."""
     def __init__(
         self,
         *,
@@ -404,10 +439,11 @@ class ErrorDetail(_message.Message):
         is_user_limit: _builtins.bool = ...,
         number: _builtins.int = ...,
         cluster: _builtins.int = ...,
+        time: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "compact_revision", b"compact_revision", "is_user_limit", b"is_user_limit", "key", b"key", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "number", b"number", "original_message", b"original_message", "original_status", b"original_status", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "compact_revision", b"compact_revision", "is_user_limit", b"is_user_limit", "key", b"key", "layout", b"layout", "leader_address", b"leader_address", "leader_node", b"leader_node", "never_done", b"never_done", "number", b"number", "original_message", b"original_message", "original_status", b"original_status", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "surely_not_done", b"surely_not_done", "time", b"time", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -52,8 +52,11 @@ class SnapshotRequest(_message.Message):
 
     RANGES_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    TAKES_AHEAD_FIELD_NUMBER: _builtins.int
     at_unix_ms: _builtins.int
     """Chooses a snapshot of the past. See GetRequest.at_unix_ms."""
+    takes_ahead: _builtins.bool
+    """See RangeRequest.takes_ahead."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotRequest.Range]:
         """1 to 4096 ranges, in ascending order and without overlaps."""
@@ -63,10 +66,11 @@ class SnapshotRequest(_message.Message):
         *,
         ranges: _abc.Iterable[Global___SnapshotRequest.Range] | None = ...,
         at_unix_ms: _builtins.int = ...,
+        takes_ahead: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "ranges", b"ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "ranges", b"ranges", "takes_ahead", b"takes_ahead"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -82,7 +86,7 @@ class SnapshotResponse(_message.Message):
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def position(self) -> _common_pb2.Position:
-        """It is valid only for the keys in the ranges that the user may read. It is unset below feature level 17."""
+        """It is valid only for the keys in the ranges that the user may read."""
 
     def __init__(
         self,
@@ -109,6 +113,7 @@ class CutRequest(_message.Message):
     TIME_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     RAISES_CLOCK_FIELD_NUMBER: _builtins.int
+    IS_LOWER_BOUND_FIELD_NUMBER: _builtins.int
     start: _builtins.bytes
     end: _builtins.bytes
     """Empty means unbounded."""
@@ -118,6 +123,8 @@ class CutRequest(_message.Message):
     """For a read of the past, the time that the client has asked for."""
     raises_clock: _builtins.bool
     """Makes the leader's next entry reach `time`."""
+    is_lower_bound: _builtins.bool
+    """Asks for the state at CutResponse.time instead, if that is later than `time`."""
     def __init__(
         self,
         *,
@@ -126,10 +133,11 @@ class CutRequest(_message.Message):
         time: _builtins.int = ...,
         at_unix_ms: _builtins.int = ...,
         raises_clock: _builtins.bool = ...,
+        is_lower_bound: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "end", b"end", "raises_clock", b"raises_clock", "start", b"start", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "end", b"end", "is_lower_bound", b"is_lower_bound", "raises_clock", b"raises_clock", "start", b"start", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -170,18 +178,30 @@ class CutResponse(_message.Message):
     LATE_FIELD_NUMBER: _builtins.int
     FINAL_THROUGH_FIELD_NUMBER: _builtins.int
     EARLIER_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    AHEAD_FIELD_NUMBER: _builtins.int
     now: _builtins.int
-    """The shard's logical time. It is 0 below feature level 17, and no further field is set then."""
+    """The shard's logical time."""
     revision: _builtins.int
     """The revision of all keys that are not late, or 0 if the replica does not know the state at that time."""
     final_through: _builtins.int
     """The state of the keys at this time and at earlier ones can no longer change."""
     earlier: _builtins.int
     """If `revision` is 0 in a read of the past, an earlier time at which the state is known."""
+    time: _builtins.int
+    """In a read of the past, the earliest logical time with all that the shard had committed by `at_unix_ms`. It is 0 if
+    that precedes the shard's stamps.
+    """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
-    def late(self) -> _containers.RepeatedCompositeFieldContainer[Global___CutResponse.Late]: ...
+    def late(self) -> _containers.RepeatedCompositeFieldContainer[Global___CutResponse.Late]:
+        """The transactions that were applied below feature level 18. `ahead` has the others."""
+
+    @_builtins.property
+    def ahead(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.RevisionRange]:
+        """The revisions after `revision` whose transactions had committed by the requested time."""
+
     def __init__(
         self,
         *,
@@ -191,10 +211,12 @@ class CutResponse(_message.Message):
         late: _abc.Iterable[Global___CutResponse.Late] | None = ...,
         final_through: _builtins.int = ...,
         earlier: _builtins.int = ...,
+        time: _builtins.int = ...,
+        ahead: _abc.Iterable[_common_pb2.RevisionRange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier", b"earlier", "final_through", b"final_through", "header", b"header", "late", b"late", "now", b"now", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead", b"ahead", "earlier", b"earlier", "final_through", b"final_through", "header", b"header", "late", b"late", "now", b"now", "revision", b"revision", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

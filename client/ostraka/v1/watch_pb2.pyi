@@ -34,6 +34,7 @@ class WatchRequest(_message.Message):
     PREV_KV_FIELD_NUMBER: _builtins.int
     NO_PUTS_FIELD_NUMBER: _builtins.int
     NO_DELETES_FIELD_NUMBER: _builtins.int
+    TAKES_AHEAD_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key, or the first key of the range. It must not be empty; use one zero byte to start at the lowest key."""
     range_end: _builtins.bytes
@@ -49,6 +50,8 @@ class WatchRequest(_message.Message):
     """Omits puts."""
     no_deletes: _builtins.bool
     """Omits deletes."""
+    takes_ahead: _builtins.bool
+    """See RangeRequest.takes_ahead."""
     @_builtins.property
     def after(self) -> _common_pb2.Position:
         """A position from a watch or from a range read. It must cover the range."""
@@ -68,10 +71,11 @@ class WatchRequest(_message.Message):
         prev_kv: _builtins.bool = ...,
         no_puts: _builtins.bool = ...,
         no_deletes: _builtins.bool = ...,
+        takes_ahead: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_revision", b"after_revision", "start", b"start", "stop", b"stop", "until", b"until", "until_revision", b"until_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_revision", b"after_revision", "initial", b"initial", "key", b"key", "no_deletes", b"no_deletes", "no_puts", b"no_puts", "prev_kv", b"prev_kv", "range_end", b"range_end", "start", b"start", "stop", b"stop", "until", b"until", "until_revision", b"until_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_revision", b"after_revision", "initial", b"initial", "key", b"key", "no_deletes", b"no_deletes", "no_puts", b"no_puts", "prev_kv", b"prev_kv", "range_end", b"range_end", "start", b"start", "stop", b"stop", "takes_ahead", b"takes_ahead", "until", b"until", "until_revision", b"until_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_start: _TypeAlias = _typing.Literal["after", "after_revision"]  # noqa: Y015
     _WhichOneofArgType_start: _TypeAlias = _typing.Literal["start", b"start"]  # noqa: Y015

@@ -225,7 +225,7 @@ CHANGES = CommandSpec(
     long_poll=always,
 )
 
-# Snapshots. They need no feature level, because a shard without a logical clock reports that in its response.
+# Snapshots
 
 SNAPSHOT = CommandSpec(
     "snapshot",
@@ -246,7 +246,7 @@ CUT = CommandSpec(
     cross_shard=CrossShard.REPLAN,
     read_only=always,
     any_replica=True,
-    level=Level.FIRST,
+    level=Level.SNAPSHOTS,
 )
 
 # Reservations

@@ -8,13 +8,13 @@ A *piece* of a transaction is one of its compares or operations, at any depth. `
 transactions are *simple*.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, Protocol
 
 from ostraka.v1 import common_pb2
 from ostraka.v1 import kv_pb2 as kv
-from ostraka.v1.common_pb2 import Strength
+from ostraka.v1.common_pb2 import RevisionRange, Strength
 from ostraka.v1.exchange_pb2 import AgeLeasesRequest, TxnsRequest
 from ostraka.v1.lease_pb2 import GrantRequest, LeaseKeysRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
@@ -36,6 +36,9 @@ from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.txn_validation import OPERATORS, Piece, keys_if_simple, operation_count, pieces, problem_of
 
 _Ranged = kv.RangeRequest | kv.DeleteRequest | kv.Compare | ChangesRequest | ReservedKey
+
+AHEAD_MAX = 1024
+"""The number of ranges of revisions ahead in one read of one shard."""
 
 KEYS_TOGETHER_MAX = 4096
 """The maximum number of items in a batched request. A larger batch would delay the node's heartbeats."""
@@ -114,7 +117,24 @@ def check_get(request: kv.GetRequest | kv.RangeRequest) -> Rejected | None:
         return invalid("revision and at_unix_ms are both set: set only one of them")
     if request.strength not in _STRENGTHS:
         return invalid(f"strength {request.strength} is not a valid read consistency: use a value of the Strength enum")
-    return None
+    return _check_ahead(request) if request.ahead else None
+
+
+def is_valid_ahead(revision: int, ahead: Sequence[RevisionRange]) -> bool:
+    """Return whether some ranges of revisions ascend from a revision on, and are few enough for one read."""
+    if not revision or len(ahead) > AHEAD_MAX:
+        return False
+    for revisions in ahead:
+        if not revision <= revisions.after < revisions.through:
+            return False
+        revision = revisions.through
+    return True
+
+
+def _check_ahead(request: kv.GetRequest | kv.GetsRequest | kv.RangeRequest) -> Rejected | None:
+    if is_valid_ahead(request.revision, request.ahead):
+        return None
+    return invalid("ahead is invalid: copy it, together with the revision, from a position that the server returned")
 
 
 def check_range(request: kv.RangeRequest) -> Rejected | None:
@@ -148,7 +168,7 @@ def check_keys(request: kv.GetsRequest | kv.PutsRequest) -> Rejected | None:
 def check_gets(request: kv.GetsRequest) -> Rejected | None:
     if request.revision and request.unconfirmed:
         return invalid("revision and unconfirmed are both set: set only one of them")
-    return check_keys(request)
+    return check_keys(request) or (_check_ahead(request) if request.ahead else None)
 
 
 def check_snapshot(request: SnapshotRequest) -> Rejected | None:

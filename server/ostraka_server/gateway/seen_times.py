@@ -75,10 +75,13 @@ class SeenTimes:
         return min(time, self.plausible)
 
     def _is_plausible(self, time: int, shards: ShardClient) -> bool:
+        # No lead is added to the running clock, because it follows the times that it accepts.
         for group in shards.local.groups.values():
-            logical = group.machine.timeline.now if group.has_state else 0
-            self.plausible = max(self.plausible, logical, 1000 * (group.wall.unix_ms() + LEAD_MS_MAX))
-        return time <= self.plausible
+            running = group.present().time if group.has_state else 0
+            self.plausible = max(self.plausible, running, 1000 * (group.wall.unix_ms() + LEAD_MS_MAX))
+            if time <= self.plausible:
+                return True
+        return False
 
     async def _resume_once_confirmed(self, call: Call, shards: ShardClient) -> None:
         try:

@@ -15,6 +15,9 @@ from ostraka_server.levels import Level
 
 def clear_newer_fields(spec: CommandSpec[Any], request: Any, level: int) -> None:
     """Clear the compare targets, operations and batch members above a shard's `level` in a request, at any depth."""
+    if spec in (table.GET, table.GETS, table.RANGE) and level < Level.STAMPS:
+        request.ClearField("ahead")
+
     if spec is table.TXN:
         _clear_targets(request.compares, level)
         _clear_operations(request.then[:] + request.otherwise[:], level)
@@ -43,7 +46,7 @@ def clear_newer_fields(spec: CommandSpec[Any], request: Any, level: int) -> None
 
 
 def is_unknown_read(spec: CommandSpec[Any], level: int) -> bool:
-    """Return whether the release of a level lacks a read that today's nodes serve at every level."""
+    """Return whether the release of a level lacks a read of snapshots."""
     return level < Level.SNAPSHOTS and (spec is table.SNAPSHOT or spec is table.CUT)
 
 
@@ -62,6 +65,8 @@ def _clear_targets(compares: Iterable[Compare], level: int) -> None:
 def _clear_operations(operations: Iterable[Operation], level: int) -> None:
     for operation in operations:
         kind = operation.WhichOneof("request")
+        if kind in ("get", "range") and level < Level.STAMPS:
+            getattr(operation, kind).ClearField("ahead")
         if kind in ("update", "increment") and level < table.SPECS[kind].level:
             operation.ClearField("request")
         elif kind == "range" and level < Level.ETCD and operation.range.sort_order == DESCENDING_TIES_ASCENDING:

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from ostraka_server.wire import quota_pb2 as ostraka__server_dot_wire_dot_quota__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fostraka_server/wire/entry.proto\x12\x13ostraka_server.wire\x1a\x1fostraka_server/wire/quota.proto\"\xde\x02\n\x05\x45ntry\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x10\n\x08proposer\x18\x02 \x01(\x06\x12\r\n\x05round\x18\x03 \x01(\x04\x12\x0e\n\x06number\x18\x04 \x01(\x04\x12\x10\n\x08\x63ommands\x18\x05 \x03(\x0c\x12\x10\n\x08group_ms\x18\x06 \x01(\x04\x12)\n\x05split\x18\t \x01(\x0b\x32\x1a.ostraka_server.wire.Split\x12\x0f\n\x07wall_ms\x18\x07 \x01(\x04\x12\'\n\x04seal\x18\n \x01(\x0b\x32\x19.ostraka_server.wire.Seal\x12\x18\n\x10skip_to_revision\x18\x0b \x01(\x04\x12\x14\n\x0c\x66ollows_loss\x18\x0c \x01(\x08\x12\x12\n\nmarks_time\x18\r \x01(\x08\x12/\n\x08metering\x18\x0e \x01(\x0b\x32\x1d.ostraka_server.wire.Metering\x12\x10\n\x08time_min\x18\x0f \x01(\x04J\x04\x08\x08\x10\t\"X\n\x05Split\x12\r\n\x05group\x18\x01 \x01(\r\x12\n\n\x02\x61t\x18\x02 \x01(\x0c\x12\x34\n\x08repeated\x18\x03 \x01(\x0b\x32\".ostraka_server.wire.RepeatedSplit\"\\\n\rRepeatedSplit\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\r\x12*\n\x06voters\x18\x03 \x03(\x0b\x32\x1a.ostraka_server.wire.Voter\"Q\n\x04Seal\x12\r\n\x05\x65poch\x18\x01 \x01(\r\x12*\n\x06voters\x18\x02 \x03(\x0b\x32\x1a.ostraka_server.wire.Voter\x12\x0e\n\x06\x66orced\x18\x03 \x01(\x08\"&\n\x05Voter\x12\x0f\n\x07replica\x18\x01 \x01(\x06\x12\x0c\n\x04node\x18\x02 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fostraka_server/wire/entry.proto\x12\x13ostraka_server.wire\x1a\x1fostraka_server/wire/quota.proto\"\xf2\x02\n\x05\x45ntry\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x10\n\x08proposer\x18\x02 \x01(\x06\x12\r\n\x05round\x18\x03 \x01(\x04\x12\x0e\n\x06number\x18\x04 \x01(\x04\x12\x10\n\x08\x63ommands\x18\x05 \x03(\x0c\x12\x10\n\x08group_ms\x18\x06 \x01(\x04\x12)\n\x05split\x18\t \x01(\x0b\x32\x1a.ostraka_server.wire.Split\x12\x0f\n\x07wall_ms\x18\x07 \x01(\x04\x12\'\n\x04seal\x18\n \x01(\x0b\x32\x19.ostraka_server.wire.Seal\x12\x18\n\x10skip_to_revision\x18\x0b \x01(\x04\x12\x14\n\x0c\x66ollows_loss\x18\x0c \x01(\x08\x12\x12\n\nmarks_time\x18\r \x01(\x08\x12/\n\x08metering\x18\x0e \x01(\x0b\x32\x1d.ostraka_server.wire.Metering\x12\x10\n\x08time_min\x18\x0f \x01(\x04\x12\x12\n\nruns_since\x18\x10 \x01(\x04J\x04\x08\x08\x10\t\"X\n\x05Split\x12\r\n\x05group\x18\x01 \x01(\r\x12\n\n\x02\x61t\x18\x02 \x01(\x0c\x12\x34\n\x08repeated\x18\x03 \x01(\x0b\x32\".ostraka_server.wire.RepeatedSplit\"\\\n\rRepeatedSplit\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\r\x12*\n\x06voters\x18\x03 \x03(\x0b\x32\x1a.ostraka_server.wire.Voter\"Q\n\x04Seal\x12\r\n\x05\x65poch\x18\x01 \x01(\r\x12*\n\x06voters\x18\x02 \x03(\x0b\x32\x1a.ostraka_server.wire.Voter\x12\x0e\n\x06\x66orced\x18\x03 \x01(\x08\"&\n\x05Voter\x12\x0f\n\x07replica\x18\x01 \x01(\x06\x12\x0c\n\x04node\x18\x02 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,13 +33,13 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'ostraka_server.wire.entry_p
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_ENTRY']._serialized_start=90
-  _globals['_ENTRY']._serialized_end=440
-  _globals['_SPLIT']._serialized_start=442
-  _globals['_SPLIT']._serialized_end=530
-  _globals['_REPEATEDSPLIT']._serialized_start=532
-  _globals['_REPEATEDSPLIT']._serialized_end=624
-  _globals['_SEAL']._serialized_start=626
-  _globals['_SEAL']._serialized_end=707
-  _globals['_VOTER']._serialized_start=709
-  _globals['_VOTER']._serialized_end=747
+  _globals['_ENTRY']._serialized_end=460
+  _globals['_SPLIT']._serialized_start=462
+  _globals['_SPLIT']._serialized_end=550
+  _globals['_REPEATEDSPLIT']._serialized_start=552
+  _globals['_REPEATEDSPLIT']._serialized_end=644
+  _globals['_SEAL']._serialized_start=646
+  _globals['_SEAL']._serialized_end=727
+  _globals['_VOTER']._serialized_start=729
+  _globals['_VOTER']._serialized_end=767
 # @@protoc_insertion_point(module_scope)

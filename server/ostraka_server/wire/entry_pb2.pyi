@@ -39,6 +39,7 @@ class Entry(_message.Message):
     MARKS_TIME_FIELD_NUMBER: _builtins.int
     METERING_FIELD_NUMBER: _builtins.int
     TIME_MIN_FIELD_NUMBER: _builtins.int
+    RUNS_SINCE_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """The feature level at which the entry was proposed."""
     proposer: _builtins.int
@@ -63,6 +64,10 @@ class Entry(_message.Message):
     """Records `wall_ms` as a time of the current revision, although the entry creates none. It requires feature level 11."""
     time_min: _builtins.int
     """The lowest logical time that the entry may have. It has no effect below feature level 17."""
+    runs_since: _builtins.int
+    """The logical time since which the proposer's running clock has not leapt, from feature level 18 on. It may be omitted
+    unless it is later than the shard's last stamp.
+    """
     @_builtins.property
     def commands(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Each is an ostraka.v1.Command, exactly as its sender serialized it."""
@@ -96,10 +101,11 @@ class Entry(_message.Message):
         marks_time: _builtins.bool = ...,
         metering: _quota_pb2.Metering | None = ...,
         time_min: _builtins.int = ...,
+        runs_since: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["metering", b"metering", "seal", b"seal", "split", b"split"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "follows_loss", b"follows_loss", "format", b"format", "group_ms", b"group_ms", "marks_time", b"marks_time", "metering", b"metering", "number", b"number", "proposer", b"proposer", "round", b"round", "seal", b"seal", "skip_to_revision", b"skip_to_revision", "split", b"split", "time_min", b"time_min", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "follows_loss", b"follows_loss", "format", b"format", "group_ms", b"group_ms", "marks_time", b"marks_time", "metering", b"metering", "number", b"number", "proposer", b"proposer", "round", b"round", "runs_since", b"runs_since", "seal", b"seal", "skip_to_revision", b"skip_to_revision", "split", b"split", "time_min", b"time_min", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -77,6 +77,27 @@ def test_a_malformed_position_is_rejected(parts) -> None:
         Cursor.within(position, b"b", b"c")
 
 
+def changes_in(cursor: Cursor) -> set[tuple[bytes, int]]:
+    keys = keys_in(cursor.starts[0], cursor.end)
+    return {(key, revision) for key in keys for revision in range(1, 9) if cursor.includes(key, revision)}
+
+
+@given(st.data(), cursors())
+def test_revisions_ahead_belong_to_a_cursor_until_their_parts_have_reached_them(data, cursor) -> None:
+    keys = cursor.starts[0], cursor.end
+    drawn = data.draw(st.lists(st.tuples(ranges(*keys), revisions, st.integers(1, 3)), max_size=3))
+    ahead = [(*each, after, after + count) for each, after, count in drawn]
+    added = {(key, n + 1) for start, end, *bounds in ahead for key in keys_in(start, end) for n in range(*bounds)}
+
+    snapshot = cursor.with_ahead(ahead)
+    for each in (snapshot, Cursor.within(snapshot.wire(), *keys), snapshot.divided(KEYS)):
+        assert changes_in(each) == changes_in(cursor) | added
+    other = data.draw(cursors(keys)).with_ahead(ahead[:1])
+    assert other.has_reached(snapshot) == (changes_in(other) >= changes_in(snapshot))
+    assert snapshot.rounded_up().has_reached(snapshot)
+    assert snapshot.advanced(*keys, 8) == cursor.advanced(*keys, 8)
+
+
 @given(st.data(), cursors())
 def test_late_keys_are_ahead_without_dividing_their_part(data, cursor) -> None:
     keys = cursor.starts[0], cursor.end

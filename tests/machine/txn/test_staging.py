@@ -127,6 +127,7 @@ def test_anchor_keeps_the_outcome_until_the_forget_command():
     shard, parts = Shard(), [Staged(group=9, slot=4, start=b"x", end=b"y")]
     shard.apply(commit(put(b"a"), staged=parts))
     parts[0].time = shard.machine.timeline.now
+    parts[0].origins.append(shard.machine.revision)
     shard.restart()
     query = Command(outcome=OutcomeRequest(attempt=attempt()))
     (known,) = shard.apply(query)

@@ -103,7 +103,7 @@ async def test_a_leader_proposes_a_compaction(clock: VirtualClock) -> None:
     script = filled()
     wakes: list[float] = []
     script.host.on_wake = lambda: wakes.append(clock.now())
-    compactor = Compactor(script.group, Retention(revisions=5), clock, StoppedWall(), tuple)
+    compactor = Compactor(script.group, Retention(revisions=5), clock, tuple)
     running = asyncio.create_task(compactor.run())
     await clock.sleep(CHECK_INTERVAL_S + 1)
     assert not wakes, "another replica is the leader"
@@ -124,7 +124,7 @@ async def test_a_leader_proposes_a_compaction(clock: VirtualClock) -> None:
 async def test_undecided_compaction_times_out_before_the_next_is_proposed(clock: VirtualClock) -> None:
     script = filled()
     script.lead()
-    running = asyncio.create_task(Compactor(script.group, Retention(revisions=5), clock, StoppedWall(), tuple).run())
+    running = asyncio.create_task(Compactor(script.group, Retention(revisions=5), clock, tuple).run())
     for _ in range(4):
         await clock.sleep(CHECK_INTERVAL_S)
         script.expire(clock.now())
@@ -152,7 +152,7 @@ def test_a_request_of_a_low_disk_passes_a_hold_only_if_it_says_so(
     script = filled()
     script.lead()
     script.group.holds.update(HoldRequest(hold=1, revision=6), 11)
-    compactor = Compactor(script.group, Retention(), ManualClock(), StoppedWall(), tuple)
+    compactor = Compactor(script.group, Retention(), ManualClock(), tuple)
     done: list[tuple[int, bool]] = []
 
     for _ in range(2):
@@ -168,7 +168,7 @@ def test_only_a_leader_whose_settings_allow_it_discards_history(leads: bool, is_
     script = filled()
     if leads:
         script.lead()
-    compactor = Compactor(script.group, Retention(discard_if_disk_low=is_enabled), ManualClock(), StoppedWall(), tuple)
+    compactor = Compactor(script.group, Retention(discard_if_disk_low=is_enabled), ManualClock(), tuple)
 
     compactor.discard(5, lambda *result: None, overrides_holds=True)
 

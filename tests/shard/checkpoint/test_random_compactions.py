@@ -57,7 +57,7 @@ class Shard:
         )
         self.script = Script(new_group(clock=clock))
         self.group = self.script.group
-        self.compactor = Compactor(self.group, self.limits, clock, StoppedWall(), self._sizes)
+        self.compactor = Compactor(self.group, self.limits, clock, self._sizes)
 
         self.holds: dict[int, Hold] = {}
         self.hold_ids = count(1)

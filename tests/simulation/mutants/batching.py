@@ -14,7 +14,7 @@ def skipped_members_applied() -> Patches:
     """A participant applies every member that it has staged, even if the anchor has not committed it."""
     original = Stage.committed_writes
 
-    def committed_writes(self: Stage, staged: Staged) -> Iterable[Sequence[Operation]]:
+    def committed_writes(self: Stage, staged: Staged) -> Iterable[tuple[Sequence[Operation], int]]:
         return original(self, Staged(members=self.members))
 
     return [patch.object(Stage, "committed_writes", committed_writes)]

@@ -9,13 +9,14 @@ from ostraka._protocol.feed.feed import Feed
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.coordination import cuts
 from ostraka_server.gateway.shard_client import ShardClient
+from ostraka_server.machine.mvcc.stamps import Stamps
 from ostraka_server.machine.mvcc.timeline import Timeline
 from tests.simulation.mutants.mutant import Patches
 
 
 def late_parts_ignored() -> Patches:
     """A snapshot reads each shard at one revision, although a transaction before its cut was resolved later."""
-    return [patch.object(Timeline, "note_resolved", lambda *_: None)]
+    return [patch.object(times, "note_resolved", lambda *_: None) for times in (Timeline, Stamps)]
 
 
 def resolves_without_time() -> Patches:
@@ -55,7 +56,7 @@ def cut_in_the_past() -> Patches:
 
     def search(shards: Sequence[cuts.Keys], at_unix_ms: int = 0, reached: Sequence[int] = ()) -> cuts.Rounds:
         states = yield from original(shards, at_unix_ms, reached)
-        if at_unix_ms or states is None:
+        if at_unix_ms:
             return states
         return (yield from original(shards, max(state.now for state in states) // 1000 - 2000))
 

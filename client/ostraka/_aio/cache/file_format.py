@@ -6,6 +6,7 @@
 
 The first line and the header's `format` are the same in every format. Keys in the header are hexadecimal.
 The members `absent` and `kept` are optional, because the files of release 0.9 lack them.
+So is `ahead`. A release that ignores it receives the changes of those revisions a second time.
 """
 
 import json
@@ -80,6 +81,7 @@ def encode(state: SavedState) -> bytes:
         "end": position.end.hex(),
         "revisions": position.revisions,
         "late": [(start.hex(), end.hex(), revision) for start, end, revision in position.late],
+        "ahead": [(start.hex(), end.hex(), after, through) for start, end, after, through in position.ahead],
         "invalid": sorted(key.hex() for key in state.invalid),
         "absent": sorted(key.hex() for key in state.absent),
         "kept": sorted(key.hex() for key in state.kept),
@@ -133,7 +135,11 @@ def _contents(header: Any, body: bytes) -> Contents:
     if not starts or len(starts) != len(revisions) or not is_ascending:
         raise ValueError("the position is invalid")
     late = ((bytes.fromhex(start), bytes.fromhex(end), int(at)) for start, end, at in header.get("late", ()))
-    position = position.with_late(late)
+    ahead = [
+        (bytes.fromhex(start), bytes.fromhex(end), int(after), int(through))
+        for start, end, after, through in header.get("ahead", ())
+    ]
+    position = position.with_late(late).with_ahead(ahead)
     position.wire()  # This rejects numbers that are out of range.
 
     invalid = frozenset(map(bytes.fromhex, header["invalid"]))

@@ -89,7 +89,7 @@ def merged(ours: SavedState, theirs: SavedState) -> SavedState:
     absent = set()
     kept = set()
     for key in ours.entries.keys() | theirs.entries.keys():
-        is_ours_newer = ours.position.revision_of(key) >= theirs.position.revision_of(key)
+        is_ours_newer = _is_newer(ours, theirs, key)
         newer, older = (ours, theirs) if is_ours_newer else (theirs, ours)
         if key not in newer.entries:  # The key has been deleted.
             continue
@@ -109,9 +109,23 @@ def merged(ours: SavedState, theirs: SavedState) -> SavedState:
 
     position = ours.position
     for start, end, revision in theirs.position.parts():
-        position = position.advanced(start, end, revision, theirs.position.late)
+        position = position.advanced(start, end, revision, theirs.position.late, theirs.position.ahead)
     current_ms = max(ours.current_ms, theirs.current_ms)
     return SavedState(position, entries, frozenset(invalid), frozenset(absent), frozenset(kept), current_ms)
+
+
+def _is_newer(ours: SavedState, theirs: SavedState, key: bytes) -> bool:
+    """Return whether our state of a key is at least as new as theirs."""
+    if ours.position.ahead or theirs.position.ahead:
+        # The state with the lower revision may have a later change of this key, which only the entries can show.
+        own, other = ours.entries.get(key), theirs.entries.get(key)
+        if own is not None and not theirs.position.includes(key, own.mod_revision):
+            return other is None or own.mod_revision >= other.mod_revision
+        if other is not None and not ours.position.includes(key, other.mod_revision):
+            return False
+        if own is None or other is None:  # One state has seen the other's entry, and then its delete.
+            return own is None
+    return ours.position.revision_of(key) >= theirs.position.revision_of(key)
 
 
 def _has_later_valid_version(older: SavedState, newer: SavedState, key: bytes) -> bool:

@@ -43,7 +43,7 @@ class SnapshotSteps:
         if pause_s > 0:
             await self._clock.sleep(pause_s)
         self._requested_at = self._clock.now()
-        position = await self._feed.snapshot() or self._received
+        position = await self._feed.snapshot()
 
         self._hold(self._take())
         while not self._received.has_reached(position):
@@ -70,11 +70,11 @@ class SnapshotSteps:
         included: list[Event] = []
         later: list[Event] = []
         for event in self._held:
-            is_included = event.kv.mod_revision <= position.revision_of(event.kv.key)
+            is_included = position.includes(event.kv.key, event.kv.mod_revision)
             (included if is_included else later).append(event)
         self._held = later
 
         # Without further events, the keys are the same at the later position, for which a `sync` may be waiting.
         reached = position if later else self._received
         progress = [Batch(start, end, (), revision) for start, end, revision in reached.parts()]
-        return [Batch(reached.starts[0], reached.end, included, through=0, late=reached.late), *progress]
+        return [Batch(reached.starts[0], reached.end, included, 0, reached.late, reached.ahead), *progress]

@@ -106,9 +106,9 @@ class _ClientSource:
         caller = core_of(self._client).caller
         return await caller.read(command.SerializeToString(), key, timeout=self._timeout_s, is_small=False)
 
-    async def snapshot(self, spans: Sequence[Span]) -> Position | None:
+    async def snapshot(self, spans: Sequence[Span]) -> Position:
         position = await take_snapshot(core_of(self._client).caller, spans, self._timeout_s)
-        self._cluster = 0 if position is None else position.cluster
+        self._cluster = position.cluster
         return position
 
     @traced("ls")

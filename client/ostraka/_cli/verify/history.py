@@ -125,7 +125,7 @@ class Circumstances:
     """The number of shards that the keys were in."""
     doubts: list[Doubt] = field(default_factory=list)
     has_snapshots: bool = False
-    """Whether the cluster had finished its upgrade to 0.10 at the start, from which on it guarantees snapshots."""
+    """Whether the run has tested snapshots. A history that was saved before the upgrade to 0.10 has none."""
 
 
 def dump(part: Round | Circumstances) -> Iterator[str]:

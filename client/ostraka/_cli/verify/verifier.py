@@ -29,9 +29,7 @@ from ostraka._cli.verify.checks import Findings, is_delivered
 from ostraka._cli.verify.history import READER, WHOLE_RUN, Change, Doubt, Round, without_possible_expiries
 from ostraka._cli.verify.timeline import Timeline
 from ostraka._cli.verify.workloads import Area, OpenRound, Workloads
-from ostraka._core.calls.snapshots import take_snapshot
 from ostraka._core.state.base import core_of
-from ostraka._protocol.key_ranges import next_key
 from ostraka._util.waiting import until
 from ostraka.aio import Client, Watch
 from ostraka.errors import (
@@ -197,8 +195,7 @@ class Verifier:
         callers = 5 * [_Caller(self._workloads.register, requests=2)]
         callers += 3 * [_Caller(self._workloads.transfer, requests=3)]
         callers += 2 * [_Caller(self._workloads.lock, requests=4)]
-        if self.findings.circumstances.has_snapshots:
-            callers += 2 * [_Caller(self._workloads.snapshot, requests=2)]
+        callers += 2 * [_Caller(self._workloads.snapshot, requests=2)]
         return callers
 
     async def _prepare(self) -> Watch:
@@ -215,9 +212,7 @@ class Verifier:
             await client.delete(prefix)
         await client.lock(self._lock).locked()  # This only tests the permission.
         self.findings.circumstances.shards = len(self._areas)
-        core = core_of(client)
-        probed = [(area.prefix, next_key(area.prefix)) for area in self._areas]
-        self.findings.circumstances.has_snapshots = await take_snapshot(core.caller, probed, core.timeout) is not None
+        self.findings.circumstances.has_snapshots = True
         self._rounds.append(OpenRound(1, self._areas, self.timeline))
         return await client.watch(prefix=self._options.prefix)
 

@@ -196,6 +196,8 @@ class Attempts:
 
         result = reply.WhichOneof("result")
         if result is None or result == "error":
+            if (time := reply.error.detail.time) > self._router.seen.highest:
+                self._router.seen.highest = time
             if monitored.node_lacks_leader and reply.error.detail.reason == DEADLINE:
                 raise TimeoutWithoutLeader(reply.error)
             raise TransportError(reply.error)

@@ -359,6 +359,7 @@ class Discovery:
         text = "cluster %016x has replaced cluster %016x at the configured endpoints; the client now uses the new one"
         _logger.warning(text, replacement.cluster, previous)
         self._router.forget_cluster()
+        self._router.seen.move_to(replacement.cluster)
         await self._connections.close()
         return True
 

@@ -72,15 +72,17 @@ class ManyGets:
             found.update(by_key(page))
             if page.count >= len(unread):
                 return list(map(found.get, keys))
-            position: Position | None = Position.at(page.read_revision, b"", b"")._in_cluster(page.header.cluster)
+            position = Position.at(page.read_revision, b"", b"")._in_cluster(page.header.cluster)
             del unread[: page.count]
         else:
             at_ms = 0 if options.at is None else at_ms_of(options.at)
-            position = await take_snapshot(self._caller, list(self._ranges_of(unread)), self._next_timeout(), at_ms)
+            try:
+                position = await take_snapshot(self._caller, list(self._ranges_of(unread)), self._next_timeout(), at_ms)
+            except InvalidRequest:  # The read of the invalid key reports the problem in the caller's terms.
+                await self._read_each(unread, options)
+                raise
 
-        if position is None:
-            results = await self._read_each(unread, options)
-        elif options.min_revision is None:
+        if options.min_revision is None:
             results = await self._read_at(position, unread)
         else:
             results = await self._read_each(unread, replace(options, at=None, revision=position))

@@ -10,7 +10,7 @@ from ostraka._core.calls.caller import ClusterCaller
 from ostraka._protocol.codec import position_range
 from ostraka._protocol.feed.cursor import check_same_cluster
 from ostraka._protocol.position import Position
-from ostraka._protocol.snapshots import request_snapshot
+from ostraka._protocol.snapshots import snapshot_command
 from ostraka.errors import ClientClosed, OstrakaError
 from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -59,14 +59,12 @@ async def read_range(caller: ClusterCaller, request: kv_pb2.RangeRequest, timeou
 
 async def take_snapshot(
     caller: ClusterCaller, ranges: Sequence[tuple[bytes, bytes | None]], timeout: float, at_unix_ms: int = 0
-) -> Position | None:
-    """Return the position of a snapshot of ascending ranges, or None as `request_snapshot` does."""
-
-    def send(command: Command) -> Awaitable[Reply]:
-        return caller.read(command.SerializeToString(), ranges[0][0], timeout=timeout, is_small=False)
-
-    response = await request_snapshot(send, ranges, at_unix_ms)
-    return None if response is None else Position(response.position)
+) -> Position:
+    """Return the position of a snapshot of ascending ranges."""
+    command = snapshot_command(ranges, at_unix_ms).SerializeToString()
+    response = (await caller.read(command, ranges[0][0], timeout=timeout, is_small=False)).snapshot
+    response.position.cluster = response.header.cluster
+    return Position(response.position)
 
 
 async def read_atomically(caller: ClusterCaller, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:

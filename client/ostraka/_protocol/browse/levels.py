@@ -39,7 +39,7 @@ class LevelWalk:
 
     Attributes:
         cursor: The lowest key that has been neither listed nor skipped.
-        position: The snapshot that is being listed, or None before the first step and during the upgrade to 0.10.
+        position: The snapshot that is being listed, or None before the first step.
     """
 
     def __init__(self, source: Source, prefix: bytes, delimiter: bytes, first: bytes = b"") -> None:
@@ -111,10 +111,11 @@ class LevelWalk:
         request = RangeRequest(
             key=self.cursor, range_end=end or END_OF_KEYS, limit=limit, keys_only=True, without_count=True
         )
-        if self.position is not None:
-            # Any replica that has the snapshot can serve it. A number is cheaper to read at than a position.
-            revision = self.position.revision_of_range(self.cursor, end or b"")
-            ReadOptions(revision or self.position, serializable=True).put_into(request)
+        assert self.position is not None, "`_begin` must have taken the snapshot"
+
+        # Any replica that has the snapshot can serve it. A number is cheaper to read at than a position.
+        revision = self.position.revision_of_range(self.cursor, end or b"")
+        ReadOptions(revision or self.position, serializable=True).put_into(request)
         return request
 
     def _move_to(self, key: bytes | None) -> None:

@@ -5,10 +5,11 @@ replica therefore reaches it at the same point, whatever its store's layout and 
 Rule 2. The work that a replica really does, which includes the rows that it skips, only decides where it pauses.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
+from ostraka.v1.common_pb2 import RevisionRange
 from ostraka.v1.kv_pb2 import Compare, GetRequest, RangeRequest, TxnRequest
 from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.results import RangeResult, Rejected
@@ -50,12 +51,18 @@ class Abort(Exception):
         self.rejected = rejected
 
 
+class RowsSource(Protocol):
+    """The type of `Machine.rows_at`."""
+
+    def __call__(self, revision: int, ahead: Sequence[RevisionRange] = ()) -> Rows | Rejected: ...
+
+
 class TxnView(NamedTuple):
     """The rows that a transaction reads, and the budget of its steps."""
 
     current: Callable[[], Rows | Rejected]
     """Returns the rows that the transaction sees. They are valid until a pause."""
-    rows_at: Callable[[int], Rows | Rejected]
+    rows_at: RowsSource
     """Returns the rows at a revision, which are also valid until a pause."""
     budget: ScanBudget
     """The work that remains in this step. The transactions of one entry share it."""
@@ -91,17 +98,17 @@ class TxnReader:
 
     def get(self, request: GetRequest) -> Steps[Row | None]:
         """Return the row that a get finds. It does not count towards the limit."""
-        return self._get(request.key, request.revision)
+        return self._get(request.key, request.revision, request.ahead)
 
-    def _get(self, key: bytes, revision: int) -> Steps[Row | None]:
+    def _get(self, key: bytes, revision: int, ahead: Sequence[RevisionRange] = ()) -> Steps[Row | None]:
         """Return the row of a key at `revision`, or for 0 the row that the transaction currently sees."""
         if self._view.budget.is_spent:
             yield from self._pause_if_due()
 
-        rows = self._rows(revision)
+        rows = self._rows(revision, ahead)
         if isinstance(rows, RowsAt):  # A historical read may have to skip many versions, so it runs in steps.
             # The size limit of 0 has no effect, because a scan always returns its first row.
-            found = yield from self._run_scan(RangeScan(RangeRequest(key=key), 0), revision)
+            found = yield from self._run_scan(RangeScan(RangeRequest(key=key), 0), revision, ahead)
             return found.rows[0] if found.rows else None
 
         row = rows.get(key)
@@ -111,7 +118,7 @@ class TxnReader:
 
     def range(self, request: RangeRequest, bytes_max: int) -> Steps[RangeResult]:
         """Execute a range read."""
-        return self._run_scan(RangeScan(request, bytes_max, self._limit), request.revision)
+        return self._run_scan(RangeScan(request, bytes_max, self._limit), request.revision, request.ahead)
 
     def all_hold(self, compares: Iterable[Compare], *, true_if_empty: bool = False) -> Steps[bool]:
         """Return whether each well-formed compare is true for every key in its range.
@@ -193,8 +200,8 @@ class TxnReader:
             former_keys += walk.count(self._rows(since), self._view.budget)
         return former_keys == unchanged_keys
 
-    def _run_scan(self, scan: RangeScan, revision: int) -> Steps[RangeResult]:
-        while (found := scan.advance(self._rows(revision), self._view.budget)) is None:
+    def _run_scan(self, scan: RangeScan, revision: int, ahead: Sequence[RevisionRange] = ()) -> Steps[RangeResult]:
+        while (found := scan.advance(self._rows(revision, ahead), self._view.budget)) is None:
             yield from self._pause_if_due()
         return found
 
@@ -203,9 +210,9 @@ class TxnReader:
             yield
             self._view.budget.left = STEP_ROWS * ROW_COST
 
-    def _rows(self, revision: int) -> Rows:
+    def _rows(self, revision: int, ahead: Sequence[RevisionRange] = ()) -> Rows:
         """Return the rows at `revision`, or for 0 those that the transaction currently sees. Raises Abort."""
-        rows = self._view.rows_at(revision) if revision else self._view.current()
+        rows = self._view.rows_at(revision, ahead) if revision else self._view.current()
         if isinstance(rows, Rejected):
             raise Abort(rows)
         return rows

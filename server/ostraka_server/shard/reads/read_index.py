@@ -542,7 +542,8 @@ class ReadIndex:
     def is_recent_enough(self, call: Call, machine: Machine, now: float) -> bool:
         """Return whether a serializable or bounded read can be served from the machine without a read index."""
         request = call.read_options
-        if max(request.revision, request.min_revision) > machine.revision:
+        revision = request.ahead[-1].through if request.ahead else request.revision
+        if max(revision, request.min_revision) > machine.revision:
             return False  # Only a read index shows whether this replica is behind or the revision does not exist yet.
         staleness_ms = (now - self.pending.as_of(machine.applied_slot)) * 1000
         return request.strength == SERIALIZABLE or staleness_ms <= request.max_staleness_ms

@@ -9,6 +9,7 @@ import sys
 import tempfile
 import zlib
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -201,6 +202,16 @@ def test_the_order_of_two_writers_does_not_matter(tmp_path, first, second, expec
             save(fallback, each)
         assert fallback.read().has_same_keys_and_values(expected)
     assert merged(first, second) == merged(second, first) == expected
+
+
+def test_a_state_with_the_lower_revision_keeps_the_changes_of_its_revisions_ahead(fallback):
+    late = state(5, b=9, c=2)  # The transaction at revision 9 has put "b" and deleted "d".
+    late = replace(late, position=late.position.with_ahead([(b"a", b"z", 8, 9)]))
+    other = state(7, b=3, c=7, d=4, e=6)
+    expected = replace(state(7, b=9, c=7, e=6), position=other.position.with_ahead(late.position.ahead))
+    assert merged(late, other) == merged(other, late) == expected
+    save(fallback, late)
+    assert fallback.read() == late
 
 
 def test_another_cluster_replaces_the_file_only_once_it_has_had_a_key(fallback):

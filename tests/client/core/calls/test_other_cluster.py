@@ -114,6 +114,8 @@ def test_a_client_follows_a_recreated_cluster_on_request(caplog: pytest.LogCaptu
     async def check(clock: VirtualClock) -> None:
         network = Network(clock)
         async with await network.client("a1:1", follow_new_cluster=True) as client:
+            seen = client._core.caller.router.seen
+            seen.highest = 1 << 60
             network.own.named("n1").behaviour = silent
             in_flight = asyncio.create_task(client.put("old", "v"))
             await turns()
@@ -122,6 +124,7 @@ def test_a_client_follows_a_recreated_cluster_on_request(caplog: pytest.LogCaptu
                 await in_flight
             await client.put("new", "v")
             assert await client.get("first") is None
+            assert seen.highest == 0, "no shard of the new cluster could confirm the old time"
         assert set(network.other.data) == {b"new"}
 
     check()
