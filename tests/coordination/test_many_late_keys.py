@@ -107,8 +107,9 @@ async def with_late_keys(cluster: Cluster) -> int:
     return at_ms
 
 
+@pytest.mark.parametrize("names_keys", [True, False], ids=["level 17", "level 18"])
 @pytest.mark.parametrize("read", [first_keys, first_by_value, count, get_many, ls, dump, cache])
-def test_a_read_does_bounded_work(read) -> None:
+def test_a_read_does_bounded_work(read, names_keys: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         at_ms = await with_late_keys(cluster)
         search = cuts.search
@@ -121,5 +122,7 @@ def test_a_read_does_bounded_work(read) -> None:
         assert work["most in flight"] <= ranges.PARTS_IN_FLIGHT_MAX
         assert work["copied bytes"] <= 100 * work["parts"]
         assert work["lines"] <= 200 * PARTS
+        if not names_keys:  # A page sends one request to each shard, after the rounds of the snapshot.
+            assert work["parts"] <= 20 and work["lines"] <= 2000
 
-    run(scenario, size=1, older_releases=True)
+    run(scenario, size=1, older_releases=names_keys)

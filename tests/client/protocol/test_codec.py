@@ -108,6 +108,7 @@ async def test_every_read_method_encodes_its_options(clock: VirtualClock) -> Non
         get, read, count, scan = cluster.commands
         assert get.get == read.get == kv_pb2.GetRequest(key=b"k", **request_fields)
         end = b"\0"
+        request_fields = {**request_fields, "takes_ahead": "revision" not in request_fields}
         assert count.range == kv_pb2.RangeRequest(key=b"k", range_end=end, count_only=True, **request_fields)
         page = kv_pb2.RangeRequest(key=b"k", range_end=end, limit=PAGE_KEYS, without_count=True, **request_fields)
         assert scan.range == page

@@ -45,6 +45,8 @@ async def read_range(caller: ClusterCaller, request: kv_pb2.RangeRequest, timeou
     command = Command(range=request)
     if request.HasField("position"):
         command.range.position.cluster = 0  # The node does not check the id. The client does that below.
+    elif request.range_end and not request.revision:  # The node may choose a snapshot.
+        command.range.takes_ahead = True
 
     key = request.key
     if request.sort_order == kv_pb2.DESCENDING and request.sort_target == kv_pb2.BY_KEY:
@@ -61,7 +63,7 @@ async def take_snapshot(
     caller: ClusterCaller, ranges: Sequence[tuple[bytes, bytes | None]], timeout: float, at_unix_ms: int = 0
 ) -> Position:
     """Return the position of a snapshot of ascending ranges."""
-    command = snapshot_command(ranges, at_unix_ms).SerializeToString()
+    command = snapshot_command(ranges, at_unix_ms, takes_ahead=True).SerializeToString()
     response = (await caller.read(command, ranges[0][0], timeout=timeout, is_small=False)).snapshot
     response.position.cluster = response.header.cluster
     return Position(response.position)

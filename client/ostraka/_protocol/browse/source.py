@@ -17,8 +17,8 @@ class Source(Protocol):
     async def read(self, command: Command) -> Reply:
         """Execute a read of one key or of its changes."""
 
-    async def snapshot(self, spans: Sequence[Span]) -> Position | None:
-        """Return the position of a snapshot of ascending ranges, or None if the cluster cannot take one yet.
+    async def snapshot(self, spans: Sequence[Span]) -> Position:
+        """Return the position of a snapshot of ascending ranges.
 
         It may cover only the first of the keys, and the list then ends early.
         """

@@ -27,7 +27,7 @@ class Listing(NamedTuple):
     next: bytes | None
     """The name at which the next page starts, without the prefix, or None at the end."""
     position: Position | None
-    """The snapshot that the page shows, or None during the upgrade to 0.10."""
+    """The snapshot that the page shows, or None if it lists no keys."""
 
 
 async def folder_document(

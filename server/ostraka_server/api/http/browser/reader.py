@@ -65,8 +65,8 @@ class GatewayReader:
         """Divide keys into one list for each shard."""
         return [list(batch) for _, batch in groupby(sorted(keys), self._gateway.shard_of)]
 
-    async def snapshot(self, spans: Sequence[Span]) -> Position | None:
-        """Return the position of a snapshot of ascending ranges, or None until the upgrade to 0.10 is finished.
+    async def snapshot(self, spans: Sequence[Span]) -> Position:
+        """Return the position of a snapshot of ascending ranges.
 
         If one of their shards is unavailable, the snapshot covers only the first shard, so that it can still be listed.
         """
@@ -75,7 +75,7 @@ class GatewayReader:
             limit = self.shard_end(spans[0][0])
             first = [(start, min(end or limit, limit)) for start, end in spans if start < limit] if limit else spans
             reply = await self.read(snapshot_command(first))
-        return Position(reply.snapshot.position) if reply.snapshot.HasField("position") else None
+        return Position(reply.snapshot.position)
 
     async def scan(self, request: RangeRequest) -> RangeResponse:
         """Read the first keys of a range."""
