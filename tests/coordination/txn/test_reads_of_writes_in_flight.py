@@ -7,8 +7,10 @@ from unittest.mock import patch
 
 import pytest
 
+from ostraka._aio.locks import routing
 from ostraka._util.clock import SystemWallClock
 from ostraka.txn import Count, Delete, Get, Put, Range, Txn, exists, held, value, version
+from ostraka_server.levels import HIGHEST
 from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.injectors.messages import Withholder
@@ -164,7 +166,10 @@ def check(state: str, *writes: str) -> None:
                     error.add_note(f"The write was: {write}")
                     raise
 
-    with patch.object(SystemWallClock, "unix_ms", return_value=1 << 60):  # the SDK checks `at` against the real time
+    with (
+        patch.object(SystemWallClock, "unix_ms", return_value=1 << 60),  # The SDK checks `at` against the real time.
+        patch.object(routing, "WRITE_ANCHORS_LEVEL", HIGHEST + 1),  # Only without that flag is a fenced put staged.
+    ):
         run(scenario)
 
 
