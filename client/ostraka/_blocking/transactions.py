@@ -7,6 +7,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
+from ostraka._aio.queue.given_jobs import jobs_among
 from ostraka._aio.queue.typed_jobs import BaseTypedJob
 from ostraka._aio.transactional import bound_arguments, check_not_generator, is_interruption
 from ostraka._aio.transactions.attempts import Attempts
@@ -98,7 +99,7 @@ class Transaction(TransactionMethods):
         return self._inner._savepoint()
 
     def _hold_jobs_among(self, arguments: Iterable[object]) -> None:
-        self._inner._hold_jobs_among(arguments, Job)
+        self._inner._hold_jobs_among(job._inner for job in jobs_among(arguments, Job))
 
     def __enter__(self) -> Self:
         self._inner._enter()

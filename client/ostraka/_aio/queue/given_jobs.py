@@ -17,16 +17,10 @@ from ostraka.errors import JobLost
 from ostraka.txn import Compare, Get, value
 
 
-def jobs_among(arguments: Iterable[object], wrapper: type | tuple[()] = ()) -> list[Job]:
-    """Return the plain and typed jobs among a function's arguments. `wrapper` is the blocking client's `Job`."""
-    jobs = []
-    for argument in arguments:
-        plain: Any = argument.raw if isinstance(argument, BaseTypedJob) else argument
-        if isinstance(plain, Job):
-            jobs.append(plain)
-        elif isinstance(plain, wrapper):
-            jobs.append(plain._inner)  # type: ignore[attr-defined]
-    return jobs
+def jobs_among[Plain](arguments: Iterable[object], kind: type[Plain]) -> list[Plain]:
+    """Return the jobs of one client's class `kind` among a function's arguments, including those in typed jobs."""
+    plain = (argument.raw if isinstance(argument, BaseTypedJob) else argument for argument in arguments)
+    return [each for each in plain if isinstance(each, kind)]
 
 
 class ClaimChecks:
