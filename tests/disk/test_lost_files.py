@@ -1,11 +1,13 @@
 """A node notices each loss of its files in the stated time, keeps working, and creates nothing at its old path."""
 
+import errno
 import os
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,7 +15,8 @@ from ostraka_server import file_system
 from ostraka_server.disk.directory import watched_log
 from ostraka_server.disk.directory.data_directory import DirectoryInaccessible
 from ostraka_server.disk.directory.storage import FileStorage
-from ostraka_server.disk.log import AcceptorLog, EntryLost, LogConfig
+from ostraka_server.disk.files_in_use import FilesInUse, Loss, OpenFile
+from ostraka_server.disk.log import AcceptorLog, EntryLost, LogConfig, PosixDirectory
 from ostraka_server.disk.store import FileLost, Owner, Store, VerificationInterrupted, child_bytes, take
 from ostraka_server.disk.store.verification import Checks
 from ostraka_server.levels import HIGHEST
@@ -218,3 +221,34 @@ def test_a_copy_of_identity_json_is_as_good_as_the_original(node: Running, data:
     shutil.copy(data.parent / identity.name, data)
     node.files.inspect()
     assert not node.files.lost
+
+
+def test_a_file_that_is_only_inaccessible_is_not_lost(node: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patches:
+        patches.setattr(os, "stat", Mock(side_effect=PermissionError(errno.EACCES, "Permission denied")))
+        node.files.inspect()
+    assert not node.files.lost
+
+
+def test_a_file_that_the_node_has_replaced_is_judged_only_by_its_new_watcher(tmp_path: Path) -> None:
+    files, path = FilesInUse(), tmp_path / "file"
+    path.touch()
+    former = OpenFile(files, path, path.stat())
+    former.release()
+    path.rename(tmp_path / "former")
+    former.check()
+    assert not files.lost
+
+    path.touch()
+    OpenFile(files, path, path.stat())
+    former.release()
+    path.unlink()
+    files.inspect()
+    assert files.lost == {path: Loss.MISSING}
+
+
+def test_a_full_disk_does_not_move_the_log_into_memory(node: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PosixDirectory, "create", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    with pytest.raises(OSError, match="No space"):
+        node.storage.log().create("segment", 1000)
+    assert not node.files.is_log_in_memory

@@ -2,16 +2,20 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka_server.calls.deadlines import RESOLUTION_S
+from ostraka_server.disk.log import EntryLost
+from ostraka_server.disk.log.errors import Damage
 from ostraka_server.driver import codec
 from ostraka_server.driver.driver import DECIDED_BYTES_MAX, SLOW_DISK_S
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable
 from ostraka_server.paxos import messages as m
+from ostraka_server.shard.checkpoint.catching_up import CatchingUp
 from ostraka_server.shard.group import INBOX_BYTES_MAX, INBOX_FULL
 from ostraka_server.shard.reads.read_index import ReadIndexResponse
 from ostraka_server.shard.snapshots.messages import WantSnapshot
@@ -69,6 +73,20 @@ async def test_fetch_of_truncated_entries_gets_a_snapshot_offer(clock: VirtualCl
     rig.done.clear()
     await rig.hear(3, m.Fetch(LEADER, 3))
     assert rig.done == ["send Decided"]
+    await rig.stop()
+
+
+@virtual_time
+async def test_fetch_of_destroyed_entries_gets_a_snapshot_offer(clock: VirtualClock) -> None:
+    rig = DriverRig(clock)
+    await rig.follow(b"", b"")
+    await rig.hear(2, m.Heartbeat(LEADER, 1, 2))
+    rig.done.clear()
+    lost = EntryLost(Damage("segment", 1, 0))
+    with patch.object(rig.log, "read", side_effect=lost), patch.object(CatchingUp, "on_fetch") as on_fetch:
+        await rig.hear(3, m.Fetch(LEADER, 1))
+    assert rig.done == ["offer to 3"]
+    assert not on_fetch.called, "the log must not be kept for a fetch that it cannot serve"
     await rig.stop()
 
 

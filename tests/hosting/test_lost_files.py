@@ -9,15 +9,20 @@ import pytest
 from ostraka._cli.survey import survey
 from ostraka._protocol.health.verdict import Health, verdict_of
 from ostraka.errors import OstrakaError, OutcomeUnknown, Overloaded
-from ostraka.txn import Put
+from ostraka.txn import Get, Put
+from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.commands import table
-from ostraka_server.disk.files_in_use import Loss
+from ostraka_server.disk.directory.storage import FileStorage
+from ostraka_server.disk.files_in_use import INSPECTION_INTERVAL_S, FilesInUse, Loss
 from ostraka_server.hosting.lost_files import is_expendable
 from tests.disk.tampering import TAMPERINGS
 from tests.hosting.files import started_on_files
 from tests.hosting.progress import lose, received
 from tests.rigs.clocks import virtual_time
+from tests.rigs.node.disk import Disk
+from tests.rigs.node.hosted import HostedNode
 from tests.shard.calls import put
+from tests.simulation.stack.helpers.every_write import succeed
 from tests.simulation.stack.simulator.cluster import run
 
 pytestmark = pytest.mark.simulation
@@ -78,6 +83,7 @@ def test_without_a_durable_majority_the_first_write_is_unknown_and_later_ones_ar
         with pytest.raises(Overloaded, match="OstrakaFilesDeleted"):
             await client.put("key", "afterwards")
         assert (await client.get("key")).value == b"before"
+        await succeed(cluster, Command(register={"client": 7}), cluster.nodes.index(hosts[0]))  # Renewals need one.
         assert any("are rejected, because no majority" in each for each in (await verdict(cluster)).problems)
 
         # The state ends when the missing node or the files return.
@@ -88,6 +94,35 @@ def test_without_a_durable_majority_the_first_write_is_unknown_and_later_ones_ar
         await client.put("key", "afterwards", timeout=10)
 
     run(scenario)
+
+
+def test_a_single_node_still_reads_across_shards():
+    async def scenario(cluster):
+        client = cluster.client(timeout=2.0)
+        await client.split("m", timeout=10)
+        await client.put_many(dict.fromkeys("az", "value"))
+        lose_files(*cluster.nodes)
+        await cluster.sleep(NOTICED_S)
+
+        with pytest.raises(Overloaded):
+            await client.txn(then=[Put("a", ""), Put("z", "")])
+        assert [row.text for row in (await client.txn(then=[Get("a"), Get("z")])).results] == ["value", "value"]
+        return_files(*cluster.nodes)
+        await cluster.sleep(NOTICED_S)
+
+    run(scenario, size=1)
+
+
+@virtual_time
+async def test_a_running_node_inspects_its_files(clock, monkeypatch):
+    monkeypatch.setattr(Disk, "watch_files", FileStorage.watch_files)
+    inspected_at = []
+    monkeypatch.setattr(FilesInUse, "inspect", lambda files: inspected_at.append(clock.now()))
+    node = await HostedNode.started(clock)
+    inspected_at.clear()
+    await clock.sleep(10 * INSPECTION_INTERVAL_S)
+    assert len(inspected_at) == 10
+    await node.kill()
 
 
 @pytest.mark.deep

@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka_server.calls import errors
@@ -149,3 +151,20 @@ async def test_growing_file_must_be_reclaimed_once_it_exceeds_the_space_below_th
     disk.free = 499
     await reserve.check()
     assert (reserve.must_reclaim(499), reserve.must_reclaim(500)) == (False, True)
+
+
+@pytest.mark.parametrize("short", ["data", "log"])
+@virtual_time
+async def test_each_file_system_has_a_reserve_and_a_floor_of_its_own(clock: VirtualClock, short: str) -> None:
+    free = {"data_bytes": 1 << 40, "log_bytes": 1 << 40}
+    reserve = DiskReserve(Path("/data/n1"), 1000, Inline(), clock, lambda: FreeSpace(**free))
+    needed_bytes = reserve.needed_bytes if short == "data" else reserve.log_needed_bytes
+
+    states = []
+    for left_bytes in (needed_bytes, needed_bytes - 1, 0):
+        free[f"{short}_bytes"] = left_bytes
+        await reserve.check()
+        states.append((reserve.refusal is not None, reserve.is_below_floor))
+    assert states == [(False, False), (True, False), (True, True)]
+    assert reserve.refusal is not None
+    assert ("/data/n1/log" in reserve.refusal.error.message) == (short == "log")

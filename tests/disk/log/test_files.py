@@ -4,6 +4,7 @@ import errno
 import os
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -160,3 +161,18 @@ def test_full_disk_rejects_new_files() -> None:
     with pytest.raises(OSError, match="no space left") as full:
         directory.create("b", 101)
     assert full.value.errno == errno.ENOSPC
+
+
+def test_a_short_write_is_continued_and_a_closed_file_keeps_no_descriptor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = PosixDirectory(tmp_path / "log").create("a", 12)
+    pwrite = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:3], offset))
+    file.write(1, b"0123456789")
+    assert file.read(0, 12) == b"\x000123456789\0"
+
+    close = Mock(wraps=os.close)
+    monkeypatch.setattr(os, "close", close)
+    file.close()
+    close.assert_any_call(file.descriptor)
