@@ -103,6 +103,16 @@ def test_the_error_names_the_remedies(new_guard: Any) -> None:
         assert part in message
 
 
+def test_the_error_of_a_node_with_a_client_ca_does_not_suggest_to_open_it(new_guard: Any) -> None:
+    message = new_guard(MUTUAL).caller(remote()).rejection_if_stranger("page").error.message
+    assert "a certificate from tls.client_ca" in message and "require_tls" not in message
+
+
+def test_a_rejected_stranger_is_audited(new_guard: Any, caplog: pytest.LogCaptureFixture) -> None:
+    new_guard(DEFAULT).caller(remote(UNKNOWN)).open(EXCHANGE)
+    assert caplog.messages == ["authentication failed"]
+
+
 def test_a_node_with_an_outdated_policy_lets_a_caller_with_a_token_retry(new_guard: Any) -> None:
     guard = new_guard(DEFAULT)
     guard.source.rejection = errors.loading()

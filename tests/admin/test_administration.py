@@ -1,9 +1,12 @@
 """Administration RPCs report their outcome truthfully: done, definitely not done, or unknown."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown
-from ostraka_server.calls.errors import as_reply
+from ostraka_server.admin import access
+from ostraka_server.calls.errors import RequestFailed, as_reply, loading
 from ostraka_server.paxos.messages import TakeOver
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
@@ -79,3 +82,12 @@ def test_a_split_is_not_mistaken_for_an_earlier_one_that_timed_out():
         assert second.error.detail.surely_not_done
 
     run(scenario)
+
+
+@pytest.mark.parametrize("route", [access.route_change, access.route_accounts, access.route_settings])
+def test_a_node_that_does_not_serve_routes_no_change_of_the_access_policy(route):
+    rpc = Mock()
+    rpc.node.gateway.rejection = loading()
+    with pytest.raises(RequestFailed) as raised:
+        route(rpc)
+    assert raised.value.reply == loading()

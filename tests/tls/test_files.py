@@ -65,6 +65,23 @@ def test_an_old_fault_does_not_hide_a_new_one(fault: str, certs: Path) -> None:
     assert reloaded(files).cert.pem == first
 
 
+def test_files_that_change_during_a_reload_are_read_again(certs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = follow(certs)
+    before = reloaded(files).cert
+    decide = files._decide
+
+    def decide_and_renew(now: float) -> tuple[InUse, float]:
+        decision = decide(now)
+        renew(certs)
+        return decision
+
+    renew(certs)
+    with monkeypatch.context() as patches:
+        patches.setattr(files, "_decide", decide_and_renew)
+        assert reloaded(files).cert == before
+    assert reloaded(files).cert.pem == (certs / "n1.crt").read_bytes()
+
+
 def test_a_certificate_is_used_once_its_ca_has_been_added(certs: Path, tmp_path: Path) -> None:
     files = follow(certs)
     before = reloaded(files).cert

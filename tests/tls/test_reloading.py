@@ -9,11 +9,13 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from ostraka._protocol import tokens
 from ostraka._transport.tls import client_contexts, why_not_connected
+from ostraka_server import __main__ as server_main
 from ostraka_server.access.credentials import AdminToken
 from ostraka_server.node import reloading
 from ostraka_server.node.reloading import TOLERATED_S, Reloader
@@ -103,3 +105,13 @@ def test_a_reload_that_hangs_is_reported_and_one_that_fails_is_repeated(share: S
     assert share.began.acquire(timeout=TIMEOUT_S)
     assert list(share.reloader.findings()) == []
     assert "cannot reload the TLS files" in caplog.text
+
+
+@pytest.mark.parametrize("has_token", [False, True])
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_a_node_reloads_each_kind_of_file_that_it_has(monkeypatch, has_tls: bool, has_token: bool) -> None:
+    node, certificates = Mock(), Mock()
+    node.config.access.admin_token_file = Path("token") if has_token else None
+    monkeypatch.setattr(server_main, "Reloader", lambda name, what, reload, clock: reload)
+    expected = [certificates.reload] * has_tls + [node.guard.admin_token.reload] * has_token
+    assert list(server_main._start_reloaders(node, certificates if has_tls else None)) == expected

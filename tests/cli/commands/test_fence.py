@@ -1,10 +1,14 @@
 """Tests --fence of every command that writes keys against a real node in memory."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from ostraka._cli import fences as passing
 from ostraka._cli.app import run
+from ostraka._cli.exits import Exit
 from ostraka._cli.session import Failure, Session, exit_code_of
+from ostraka.aio import Lock
 from ostraka.errors import OstrakaError
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
@@ -84,6 +88,19 @@ def test_a_job_cannot_wait_for_its_own_lock(token, monkeypatch, capfd):
     monkeypatch.setenv(passing.VARIABLE, passing.passed_on(NAME.encode(), token)[passing.VARIABLE])
     assert run(["lock", NAME, "true"], Holding()) == 2
     assert "not reentrant" in capfd.readouterr().err
+
+
+def test_a_job_may_wait_for_another_lock_with_the_same_token_or_for_a_limited_time(token, monkeypatch, capfd):
+    for name, options in ((NAME, ["--wait=1"]), ("other", [])):
+        monkeypatch.setenv(passing.VARIABLE, f"{name}:{token}")
+        with monkeypatch.context() as patches:
+            patches.setattr(Lock, "acquire", AsyncMock(side_effect=Failure("the wait has begun", Exit.UNAVAILABLE)))
+            run(["lock", *options, NAME, "true"], Holding())
+        assert "the wait has begun" in capfd.readouterr().err
+
+
+def test_a_fence_cannot_be_both_given_and_declined(ostraka, client):
+    assert (ostraka("put", "k", "v", "--fence=door:1", "--no-fence").code, client.calls) == (2, [])
 
 
 @pytest.mark.parametrize("write", ["put k new --if-absent", "del k --if-value other"])

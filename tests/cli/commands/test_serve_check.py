@@ -154,9 +154,10 @@ def test_a_node_that_would_refuse_its_callers_is_reported(check, tmp_path, remed
     assert (code, "callers on other hosts would be refused" in err) == (expected_code, is_reported)
 
 
-def test_a_new_node_with_an_emergency_token_passes_without_a_client_ca(check, tmp_path):
+def test_a_new_node_without_a_client_ca_passes_only_with_an_emergency_token(check, tmp_path):
     certs = create_certs(tmp_path / "certs", "n1")
     options = ["--tls-ca", certs / "ca.crt", "--tls-cert", certs / "n1.crt", "--tls-key", certs / "n1.key"]
     options += ["--listen-client", "0.0.0.0:7401", "--advertise-client", "127.0.0.1:7401"]
-    code, err = check(*options, "--access-admin-token-file", tmp_path / "token")
-    assert (code, "callers on other hosts would be refused" in err) == (0, True)
+    for token_options, expected_code in ((["--access-admin-token-file", tmp_path / "token"], 0), ([], 4)):
+        code, err = check(*options, *token_options)
+        assert (code, "callers on other hosts would be refused" in err) == (expected_code, True)

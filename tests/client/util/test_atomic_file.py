@@ -106,3 +106,21 @@ def test_a_new_file_that_another_writer_deletes_before_it_is_locked_is_not_used(
     with replacing(file) as out:
         out.write(b"last")
     assert contents(file) == {"backup": b"last"}
+
+
+def test_a_new_file_gets_the_previous_group_even_if_it_cannot_get_the_owner(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mode, inode, device, links, owner, group, *rest = file.stat()
+    previous = os.stat_result((mode, inode, device, links, owner + 1, group + 1, *rest))
+    groups = []
+
+    def change_only_the_group(descriptor: int, new_owner: int, new_group: int) -> None:
+        if new_owner != -1:
+            raise PermissionError
+        groups.append(new_group)
+
+    monkeypatch.setattr(os, "fchown", change_only_the_group)
+    with file.open() as opened:
+        atomic_file_posix._copy_permissions(previous, opened.fileno())
+    assert groups == [group + 1]
