@@ -2,18 +2,21 @@
 
 import asyncio
 from datetime import UTC, datetime
+from itertools import count
 from unittest.mock import patch
 
 import pytest
 
 from ostraka._util.clock import SystemWallClock
 from ostraka.txn import Put, exists
+from ostraka.v1 import queue_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.coordination.txn.resolver import TxnResolver
 from ostraka_server.levels import HIGHEST
 from ostraka_server.peers.clock_offsets import ClockOffsets
 from tests.rigs.clocks import EPOCH_MS, virtual_time
 from tests.rigs.node.stepped import SteppedNode
+from tests.rigs.transport.real_node import ADDRESS, NodeTransport
 from tests.shard.calls import RecordedCall, get, put
 from tests.shard.script import Script
 from tests.simulation.stack.helpers.every_write import every_write, rows, succeed
@@ -109,6 +112,51 @@ async def test_a_time_that_no_shard_has_reached_is_lowered_and_the_write_is_appl
     assert highest <= reply.put.header.time < highest + 2 * LEAD_US
 
 
+@virtual_time
+async def test_a_request_to_several_shards_reports_and_reaches_the_latest_of_their_times(clock) -> None:
+    node = SteppedNode(clock)
+    node.split(b"h", b"p")
+    everything = {"key": b"a", "range_end": b"zz"}
+    requests = (
+        Command(range=everything),
+        Command(range={**everything, "count_only": True}),
+        Command(txn={"then": [{"range": everything}]}),
+        Command(txn={"then": [{"put": {"key": b"a"}}, {"range": {"key": b"i"}}]}),
+        Command(delete=everything),
+    )
+    for number, command in enumerate(requests, 1):
+        time = 1000 * (EPOCH_MS + number)
+        await node.call(Command(put={"key": b"i"}, seen_time=time))
+        reply = await node.call(command)
+        assert getattr(reply, command.WhichOneof("request")).header.time >= time, command
+
+
+@virtual_time
+async def test_each_rpc_of_a_queue_reaches_the_time_that_its_client_has_seen(clock) -> None:
+    cluster = NodeTransport(clock)
+    cluster.node.split(b"m")
+    times = count(1000 * EPOCH_MS + 1000, 1000)
+
+    async def call(name: str, request):
+        request.seen_time = next(times)
+        data = await cluster.unary(ADDRESS, f"/ostraka.v1.Queue/{name}", request.SerializeToString(), 5.0)
+        response = getattr(queue_pb2, type(request).__name__.replace("Request", "Response")).FromString(data)
+        assert response.header.time >= request.seen_time, name
+        assert (await cluster.node.call(get(b"_"))).get.header.time >= request.seen_time, name
+        return response
+
+    for name, request in (
+        ("Release", queue_pb2.ReleaseJobRequest()),
+        ("Acknowledge", queue_pb2.AcknowledgeJobRequest()),
+        ("Acknowledge", queue_pb2.AcknowledgeJobRequest(operations=[{"put": {"key": b"z"}}])),
+    ):
+        await call("Put", queue_pb2.PutJobRequest(queue=b"q"))
+        (job,) = (await call("Take", queue_pb2.TakeJobsRequest(queue=b"q", ttl_ms=60_000))).jobs
+        request.receipt = job.receipt
+        await call(name, request)
+    await cluster.close()
+
+
 # The time of a commit
 
 CROSS_SHARD_WRITES = {
@@ -132,7 +180,9 @@ def test_both_shards_date_a_transaction_by_its_commit(resolver: str) -> None:
             return time
 
         async def is_old_at(time: datetime) -> list[bool]:
-            return [row is not None and row.text == "old" for row in await client.get_many(["a", "z"], at=time)]
+            found = await client.get_many(["a", "z"], at=time)
+            assert [row async for row in client.range(at=time) if row.key in b"az"] == list(filter(None, found)), name
+            return [row is not None and row.text == "old" for row in found]
 
         await client.put_many(dict.fromkeys("abyz", "old"))
         commit, resolve = withholder.withhold("commit", b"a"), withholder.withhold("resolve", b"z")

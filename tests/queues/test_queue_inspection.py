@@ -6,8 +6,11 @@ from datetime import UTC, datetime
 
 import pytest
 
+from ostraka._aio.queue import inspection
 from ostraka._aio.queue.inspection import Inspector
+from ostraka._protocol.queue_counts import _Search
 from ostraka._protocol.queue_keys import CLAIM, Entry, Keys
+from ostraka._protocol.recipe_keys import QUEUES
 from ostraka.errors import QueueEmpty
 from ostraka.txn import Enqueue
 from tests.rigs.clocks import virtual_time
@@ -163,3 +166,60 @@ async def test_a_purge_keeps_the_jobs_that_have_changed_since_it_began(clock, mo
         assert await queue.purge("ready") == 39
         assert [(job.id, job.state) for job in await queue.jobs()] == [(1, "running"), (delayed, "ready")]
         await taken[0].ack()
+
+
+async def with_each_state(client, delayed=1):
+    """Store a failed job, a ready one between two running ones, and delayed ones."""
+    first, ready, last = (KEYS.ready(Entry(number, EPOCH_MS)) for number in (2, 3, 4))
+    later = [KEYS.delayed(Entry(number, EPOCH_MS + 3_600_000)) for number in range(5, 5 + delayed)]
+    keys = KEYS.failed + Entry(1).encode(), first, first + CLAIM, ready, last, last + CLAIM, *later
+    await client.put_many(dict.fromkeys(keys, ""))
+
+
+@pytest.mark.parametrize("page_keys", [1, 2, 3, 2000])
+@virtual_time
+async def test_each_job_is_listed_in_its_state_wherever_a_page_ends(clock, monkeypatch, page_keys):
+    monkeypatch.setattr(inspection, "PAGE_KEYS", page_keys)
+    states = {1: "failed", 2: "running", 3: "ready", 4: "running", 5: "delayed"}
+    async with connected(clock) as (client, queue, rows):
+        await with_each_state(client)
+        assert {job.id: job.state for job in await queue.jobs()} == states
+        for state in set(states.values()):
+            assert [job.id for job in await queue.jobs(state)] == [id for id in states if states[id] == state]
+        with pytest.raises(ValueError, match="state must be"):
+            await queue.jobs("done")
+        assert not await queue.retry(99)
+
+        rows.clear()
+        assert len(await queue.jobs(limit=1)) == 1
+        assert sum(rows) <= 3, "the listing must end at its limit"
+
+
+@virtual_time
+async def test_the_counts_include_the_delayed_jobs_beyond_the_first_page(clock):
+    async with connected(clock) as (client, queue, _):
+        await with_each_state(client, delayed=100)
+        stats = await queue.stats()
+        assert (stats.ready, stats.running, stats.delayed, stats.failed) == (1, 2, 100, 1)
+
+
+def test_a_running_job_does_not_count_as_the_oldest_ready_one():
+    search = _Search(KEYS, with_times=True)
+    running, ready = KEYS.ready(Entry(1, 1000)), KEYS.ready(Entry(2, 2000))
+    search.add([running, running + CLAIM, ready])
+    assert search.ready_ms == 2000
+
+
+@virtual_time
+async def test_a_delayed_job_that_is_overdue_has_an_age(clock):
+    async with connected(clock) as (client, queue, _):
+        await client.put(KEYS.delayed(Entry(1, EPOCH_MS - 60_000)), "")
+        assert (await queue.stats()).oldest_age == pytest.approx(60, abs=1)
+
+
+@virtual_time
+async def test_only_folders_with_a_name_are_queues(clock):
+    async with connected(clock) as (client, queue, _):
+        await queue.put("job")
+        await client.put_many(dict.fromkeys([QUEUES + b"stray", QUEUES + b"/stray"], ""))
+        assert await inspection.names(client) == [b"work"]

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import pytest
 
 from ostraka_server.status.problems import Finding, Kind
-from ostraka_server.status.stalls import REMEMBERED_S, Stalls
+from ostraka_server.status.stalls import REMEMBERED_S, STARVED_WINDOW_S, Stalls
 from ostraka_server.status.thread_waits import ThreadWaits
 from tests.rigs.clocks import ManualClock, turns
 
@@ -89,3 +89,9 @@ def test_long_waits_for_reads_are_reported_even_without_slow_syncs(seconds: int,
 def test_one_pause_explains_a_sync_of_its_length_but_not_a_longer_one_or_a_slow_disk() -> None:
     assert kinds_after([(0.61, 0.0)]) == [("disk_slow", False), ("cpu_starved", True), ("disk_full", False)]
     assert kinds_after([(0.61, 0.0)], long_sync_s=2.0) == UNCHANGED
+
+
+def test_slow_reads_are_forgotten() -> None:
+    slow_reads = [(5.0, 0.0)]
+    assert kinds_after(slow_reads, reads=True, of_disk=())
+    assert not kinds_after([*slow_reads, (STARVED_WINDOW_S + 1, STARVED_WINDOW_S + 1)], reads=True, of_disk=())
