@@ -124,7 +124,8 @@ class Cluster:
 
         Args:
             nodes: The number of nodes, from 1 to 9. One node starts fastest, and three tolerate one fault.
-            replicas: The number of nodes that store each shard: 1, 3, 5 or 7. By default, every node does.
+            replicas: The number of nodes that store each shard: 1, 3, 5 or 7. The default is 5 with five nodes, and
+                otherwise 3.
             zones: The number of zones, named z1, z2, ..., to which the nodes are assigned in turn.
             split_at: The keys at which further shards start. Bytes must be valid UTF-8.
             etcd: Whether each node also serves etcd's API, at its `etcd_address` and `etcd_http_address`. The keys of
@@ -632,10 +633,11 @@ class Cluster:
         return _Layout(starts, nodes, report.replication_factor, report.paused)
 
     def _placed_shards(self) -> list[Shard]:
-        """Like `_healthy_shards`, but also raise `_NotYet` while a shard has more replicas than were requested."""
+        """Like `_healthy_shards`, but also raise `_NotYet` while a shard has more replicas than it will keep."""
         shards = self._healthy_shards()
+        factor = self._placement.replicas or self._admin.nodes(timeout=STATUS_TIMEOUT_S).replication_factor
         for shard in shards:
-            if len(shard.replica_nodes) > (self._placement.replicas or NODES_MAX):
+            if len(shard.replica_nodes) > factor:
                 raise _NotYet(f"shard {shard.shard} still has {len(shard.replica_nodes)} replicas")
         return shards
 

@@ -89,6 +89,7 @@ def _add_copy(lease: LeaseInfo, copy: LeaseInfo) -> None:
     """Add one shard's copy to the description of a lease, which has the remaining time of the first copy to expire."""
     lease.ttl_ms = copy.ttl_ms
     lease.lock = lease.lock or copy.lock
+    lease.home = lease.home or copy.home
     lease.remaining_ms = min(copy.remaining_ms, lease.remaining_ms) if lease.remaining_ms else copy.remaining_ms
     lease.owner = lease.owner or copy.owner
     lease.key_count += copy.key_count

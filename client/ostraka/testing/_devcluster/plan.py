@@ -90,7 +90,7 @@ class Placement:
     """How a new cluster places its shards."""
 
     replicas: int | None = None
-    """The replication factor, or None for a replica on every founder."""
+    """The replication factor, or None for the default of the nodes."""
     zones: int | None = None
     """The number of zones, named z1, z2, ..., to which the nodes are assigned in turn."""
 
