@@ -58,7 +58,7 @@ def renewal_shares_a_batch():
     """An explicit renewal shares a batch with writes of data."""
 
     async def renew(self, command, key, timeout):
-        return await self._writes[Priority.NORMAL].call((key, command), key, timeout)
+        return await self._writes[Priority.NORMAL].call(([key], command), key, timeout)
 
     return [patch.object(Batcher, "renew", renew)]
 
