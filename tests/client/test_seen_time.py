@@ -2,8 +2,11 @@
 
 import asyncio
 
+import pytest
+
 from ostraka import Client
 from ostraka._util.clock import BootClock
+from ostraka.errors import OutOfBounds
 from ostraka.txn import Get, Put, exists
 from ostraka.v1 import queue_pb2
 from ostraka.v1.exchange_pb2 import Reply
@@ -38,6 +41,8 @@ class Dated(NodeTransport):
         dated = Reply.FromString(reply.SerializeToString())
         if not dated.HasField("error"):
             getattr(dated, dated.WhichOneof("result")).header.time = self.time
+        elif dated.error.detail.time:
+            dated.error.detail.time = self.time
         super()._respond(stream, call, dated)
 
     async def unary(self, address, method, request, timeout):
@@ -46,7 +51,8 @@ class Dated(NodeTransport):
             return data
 
         rpc = QUEUE_RPCS[method.rpartition("/")[2]]
-        self.carried.append(getattr(queue_pb2, rpc.input_type.name).FromString(request).seen_time)
+        if rpc.name.lower() not in WITHOUT_KEYS:
+            self.carried.append(getattr(queue_pb2, rpc.input_type.name).FromString(request).seen_time)
         response = getattr(queue_pb2, rpc.output_type.name).FromString(data)
         response.header.time = self.time
         return response.SerializeToString()
@@ -92,8 +98,13 @@ async def put_under_a_lock(client):
 async def take_a_job(client):
     await done(client.queue("take").put("job"))
     yield
-    job = await done(client.queue("take").take())
-    await done(job.ack())
+    await done(client.queue("take").take())  # The response to an acknowledgement would raise the time too.
+
+
+async def exceed_a_bound(client):
+    yield
+    with pytest.raises(OutOfBounds):
+        await done(client.increment("zero", -1, min=0))
 
 
 def only(call):
@@ -140,6 +151,7 @@ READS = {
     "count": only(lambda client: client.count("y", "zz")),
     "read-only txn": only(lambda client: client.txn([exists("z")], then=[Get("z")])),
     "watch": watch_an_event,
+    "error that reveals a value": exceed_a_bound,
 }
 
 
