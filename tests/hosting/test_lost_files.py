@@ -15,6 +15,7 @@ from ostraka_server.commands import table
 from ostraka_server.disk.directory.storage import FileStorage
 from ostraka_server.disk.files_in_use import INSPECTION_INTERVAL_S, FilesInUse, Loss
 from ostraka_server.hosting.lost_files import is_expendable
+from tests.disk.store.closing import closed_stores  # noqa: F401
 from tests.disk.tampering import TAMPERINGS
 from tests.hosting.files import started_on_files
 from tests.hosting.progress import lose, received

@@ -12,6 +12,7 @@ from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.machine import Machine
 from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
 from ostraka_server.values import EMPTY_STATE
+from tests.disk.store.closing import closed_stores  # noqa: F401
 from tests.disk.store.split_stores import KEYS, delete_all_outside, filled, keys_in
 from tests.driver.idle_groups import IdleGroups
 from tests.hosting.files import started_on_files

@@ -1,21 +1,3 @@
 """Fixtures for the tests of the store."""
 
-import pytest
-
-from ostraka_server.disk.store import Store
-
-
-@pytest.fixture(autouse=True)
-def _closed_stores(monkeypatch):
-    """Close the stores that a test has opened. Many tests abandon one on purpose, as a crash does."""
-    stores = []
-    open_store = Store.open
-
-    def open_and_keep(*arguments, **options):
-        stores.append(open_store(*arguments, **options))
-        return stores[-1]
-
-    monkeypatch.setattr(Store, "open", open_and_keep)
-    yield
-    for store in stores:
-        store.close()
+from tests.disk.store.closing import closed_stores  # noqa: F401

@@ -3,6 +3,7 @@
 import pytest
 
 from ostraka_server.gateway.routing import FIRST_GROUP
+from tests.disk.store.closing import closed_stores  # noqa: F401
 from tests.hosting.files import started_on_files
 from tests.machine.commands import compact, delete
 from tests.rigs.clocks import virtual_time
