@@ -6,6 +6,7 @@ A snapshot is checked only if its read began after every shard had reached the f
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
 from itertools import takewhile
 from random import Random
 
@@ -91,7 +92,11 @@ class Snapshots:
         first = random.randrange(len(self._keys) - 1)
         keys = self._keys[first : random.choice((first + 2, len(self._keys)))]
         is_snapshot = self._upgraded_ms() is not None
-        async with client.cache(keys[0], keys[-1] + "\0", timeout=timeout) as cache:
+        cache = client.cache(keys[0], keys[-1] + "\0", timeout=timeout)
+        async with AsyncExitStack() as stack:
+            # A start continues if its caller is cancelled. Only a garbage collection would then close the cache.
+            stack.push_async_callback(cache.close)
+            await cache
             seen = None
             for _ in range(CACHE_READS):
                 versions = {key: int(cache.get(key, 0)) for key in keys}
