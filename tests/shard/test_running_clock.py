@@ -43,9 +43,23 @@ async def test_a_report_moves_the_clock_only_forward_and_to_a_valid_time(clock: 
 
     time = sender.read(WALL_MS + HOUR_MS)
     sender.add_to(report)
-    for each in (report, Report(logical_time=1), Report(logical_time=(1 << 64) - 1)):
+    for each in (report, Report(logical_time=1, runs_since=1), Report(logical_time=(1 << 64) - 1, runs_since=1)):
         receiver.receive(PEER, each)
-    assert receiver.read(WALL_MS) == time
+    assert receiver.read(WALL_MS) == receiver.runs_since == time
+
+
+@virtual_time
+async def test_the_restart_of_one_node_is_no_leap(clock: VirtualClock) -> None:
+    survivor, restarted, report = RunningClock(clock), RunningClock(clock), Report()
+    began = survivor.read(WALL_MS)
+    await clock.sleep(60)
+    survivor.add_to(report)
+    restarted.receive(PEER, report)
+    assert restarted.runs_since == began
+
+    leap = restarted.read(WALL_MS + HOUR_MS)
+    restarted.receive(PEER, report)
+    assert restarted.runs_since == leap
 
 
 @virtual_time

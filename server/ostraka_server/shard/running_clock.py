@@ -21,7 +21,7 @@ POLL_INTERVAL_S: Final = 0.1
 """How often the clock is compared with those of all replicas on this node."""
 
 _LEAP: Final = 1000 * SKEW_MS_MAX
-"""A larger step forward is a *leap*, across which the clock does not measure real time. So is its start."""
+"""A larger step forward is a *leap*, across which the clock does not measure real time. So is a cold start."""
 
 _TIME_MAX: Final = 1 << 62
 """A later time in a report is ignored, because the clock could then overflow."""
@@ -39,6 +39,8 @@ class RunningClock:
         self._origin = 0
         """The time at which the monotonic clock was 0."""
         self._poll_at = -inf
+        self._has_leapt = False
+        """Whether the clock has leapt since its start."""
 
     def read(self, wall_ms: int, time_min: int = 0) -> int:
         """Move the clock to at least a wall time and `time_min`, and return its time."""
@@ -51,6 +53,7 @@ class RunningClock:
         time = max(1000 * wall_ms, time_min)
         step = time - ticks - self._origin
         if step > _LEAP or not self.runs_since:
+            self._has_leapt = self.runs_since > 0
             self.runs_since = time
         elif step <= 0:
             return time - step
@@ -61,11 +64,17 @@ class RunningClock:
         """Add the time to a report that is about to be sent, unless the clock has not started."""
         if self.runs_since:
             report.logical_time = self.read(0)
+            report.runs_since = self.runs_since
 
     def receive(self, peer: NodeRecord, report: Report) -> None:
         """Move the clock to the time of another node."""
-        if 0 < report.logical_time < _TIME_MAX:
-            self.read(0, report.logical_time)
+        if not 0 < report.runs_since <= report.logical_time < _TIME_MAX:
+            return
+
+        # The start of one node is no leap if the same clock has kept running on another.
+        agrees = self.read(0, report.logical_time) - report.logical_time <= _LEAP
+        if agrees and not self._has_leapt:
+            self.runs_since = min(self.runs_since, report.runs_since)
 
     def _time_of_replicas(self, wall_ms: int) -> int:
         machines = list(self._machines())

@@ -997,6 +997,7 @@ class Report(_message.Message):
     STAMP_US_FIELD_NUMBER: _builtins.int
     ECHOES_FIELD_NUMBER: _builtins.int
     LOGICAL_TIME_FIELD_NUMBER: _builtins.int
+    RUNS_SINCE_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """Identifies the sender's process."""
     has_joined: _builtins.bool
@@ -1007,6 +1008,8 @@ class Report(_message.Message):
     """The sender's monotonic clock when it sent the report. See peers/round_trips.py."""
     logical_time: _builtins.int
     """The sender's running clock, or 0 if it has not started. See shard/running_clock.py."""
+    runs_since: _builtins.int
+    """The time since which that clock has not leapt."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerState]:
         """The nodes from which the sender receives messages."""
@@ -1064,10 +1067,11 @@ class Report(_message.Message):
         stamp_us: _builtins.int | None = ...,
         echoes: _abc.Iterable[Global___Echo] | None = ...,
         logical_time: _builtins.int = ...,
+        runs_since: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_stamp_us", b"_stamp_us", "access", b"access", "notices", b"notices", "stamp_us", b"stamp_us"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stamp_us", b"_stamp_us", "access", b"access", "checks", b"checks", "clock_leads", b"clock_leads", "digest_requests", b"digest_requests", "digests", b"digests", "echoes", b"echoes", "expired_clients", b"expired_clients", "has_joined", b"has_joined", "incarnation", b"incarnation", "logical_time", b"logical_time", "notices", b"notices", "observations", b"observations", "peers", b"peers", "sent_unix_ms", b"sent_unix_ms", "stamp_us", b"stamp_us", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stamp_us", b"_stamp_us", "access", b"access", "checks", b"checks", "clock_leads", b"clock_leads", "digest_requests", b"digest_requests", "digests", b"digests", "echoes", b"echoes", "expired_clients", b"expired_clients", "has_joined", b"has_joined", "incarnation", b"incarnation", "logical_time", b"logical_time", "notices", b"notices", "observations", b"observations", "peers", b"peers", "runs_since", b"runs_since", "sent_unix_ms", b"sent_unix_ms", "stamp_us", b"stamp_us", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__stamp_us: _TypeAlias = _typing.Literal["stamp_us"]  # noqa: Y015
     _WhichOneofArgType__stamp_us: _TypeAlias = _typing.Literal["_stamp_us", b"_stamp_us"]  # noqa: Y015

@@ -1,8 +1,8 @@
 """Takes snapshots of busy shards whose leaders' clocks are hours apart and jump."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from random import Random
 from unittest.mock import patch
 
@@ -11,6 +11,7 @@ from ostraka.errors import Compacted
 from ostraka.txn import Get, Put
 from ostraka_server.coordination import snapshots
 from ostraka_server.peers.clock_offsets import ClockOffsets
+from ostraka_server.shard.running_clock import RunningClock
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.workloads.snapshots import Snapshots, check
 
@@ -46,7 +47,7 @@ def read_snapshots(seed: int, skew_s: float = HOUR_S) -> Snapshots:
         await asyncio.gather(*writers, *readers)
         load.check()
 
-    with _without_median():
+    with _with_separate_clocks():
         run(scenario, seed=seed)
     return loads[0]
 
@@ -98,7 +99,7 @@ def write_in_order_during_a_read(
             ]
         )
 
-    with _without_median():
+    with _with_separate_clocks():
         run(scenario, seed=seed)
 
 
@@ -111,6 +112,12 @@ async def _lead_three_shards_apart(cluster: Cluster) -> None:
     await cluster.sleep(1.5)
 
 
-def _without_median() -> AbstractContextManager[object]:
-    """Make each leader use its own clock, because the median would hide the differences."""
-    return patch.object(ClockOffsets, "unix_ms", lambda offsets: offsets._wall.unix_ms())
+@contextmanager
+def _with_separate_clocks() -> Iterator[None]:
+    """Make each leader use its own clock, because the median and the running clocks would hide the differences."""
+    with (
+        patch.object(ClockOffsets, "unix_ms", lambda offsets: offsets._wall.unix_ms()),
+        patch.object(RunningClock, "receive", lambda *_: None),
+        patch.object(RunningClock, "_time_of_replicas", lambda *_: 0),
+    ):
+        yield

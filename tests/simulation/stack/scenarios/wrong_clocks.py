@@ -167,11 +167,11 @@ def read_around_a_wrong_clock(kind: str, error_s: float, lasts_s: float, pause_s
             host.start()
 
         await trial.load(15)
-        await trial.reader.split("i0030")
         if kind in ("twice", "five") or random.random() < 0.5:
             await trial.restart(cluster.nodes)
         await trial.load(15)
         await trial.write("aiq")
+        await trial.reader.split("i0030")
         await cluster.sleep(4)
 
         while (at := at + random.uniform(0.2, 2)) < cluster.now:
