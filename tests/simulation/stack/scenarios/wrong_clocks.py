@@ -119,7 +119,7 @@ class Trial:
         """Return whether a time is in the wrong period, which extends to the writes next to a wrong one."""
         own = [write for write in self.writes if any(key[0] == shard for key in write.keys)]
         if any(since - 5 <= write.ended and write.began <= until + 2 for write in own):
-            since = max(write.began for write in own if write.ended < since - 5)
+            since = max((write.began for write in own if write.ended < since - 5), default=0)
             until = min((write.ended for write in own if write.began > until + 2), default=self.cluster.now)
         return since - MARGIN_S <= at <= until + MARGIN_S
 
@@ -178,9 +178,8 @@ def read_around_a_wrong_clock(kind: str, error_s: float, lasts_s: float, pause_s
             shards = random.choice(["aiq", "aiq", "ai", "iq", "a", "i", "q"])
             verdict = await trial.judge_read(at, shards)
             # The times that the wrong clock has shown are doubtful too.
-            is_affected = any(
-                trial.is_affected(time, shard, since, until) for time in (at, at - error_s) for shard in shards
-            )
+            periods = (since, until), (since + error_s, until + error_s)
+            is_affected = any(trial.is_affected(at, shard, *period) for period in periods for shard in shards)
             if verdict == "rejected" and not is_affected:
                 verdict += " before" if at < since else " after"
             verdicts[verdict] += 1
