@@ -128,7 +128,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "ProclaimRequest": {LOCK: "name", DATA: "token value"},
     "WaitRequest": {LOCK: "name", VIEW: "owner"},
     "LocksRequest": {LOCK: "name prefix", VIEW: "after limit after_revision", ROUTE: "start end"},
-    "FencedRequest": {NESTS: "fences put delete txn leased_put"},
+    "FencedRequest": {NESTS: "fences put delete txn leased_put", ROUTE: "anchors_at_write"},
     "Fence": {LOCK: "name", DATA: "token"},
     # The cluster
     "MembersRequest": {VIEW: "with_origin"},

@@ -19,7 +19,8 @@ from tests.client.shared_node import TOKEN, Node, run_with_two
 from tests.client.writes import QUEUE_WRITES, WRITES, snapshot, take_away
 from tests.garbage import collect_garbage
 from tests.rigs.clocks import virtual_time
-from tests.rigs.transport.real_node import ADDRESS
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import ADDRESS, NodeTransport
 
 
 async def rejected_writes(client):
@@ -552,3 +553,17 @@ async def test_an_idle_worker_stops_after_a_loss_but_not_after_a_release_or_a_fa
         jobs.stop()
         await worker
         assert ((await client.get("x")).text, (await jobs.stats()).failed) == ("1", 1)
+
+
+@virtual_time
+async def test_a_block_that_is_never_left_stops_guarding_its_name_when_its_client_is_closed(clock):
+    async def take(lock):
+        await lock.__aenter__()
+
+    cluster = NodeTransport(clock)
+    async with client_of(cluster, clock) as successor:
+        async with client_of(cluster, clock) as closed:
+            lock = closed.lock("door")
+            await asyncio.create_task(take(lock))
+        await successor.put("door/state", "open")
+        assert not lock and (await successor.get("door/state")).value == b"open"

@@ -192,7 +192,8 @@ def test_a_leader_does_not_wait_for_a_slot_that_it_proposed_under_an_earlier_bal
     script.lead()  # The others have accepted none of these entries, so the new ballot fills their slots with no-ops.
     script.turn()
     assert group.machine.applied_slot >= abandoned_slot
-    script.now += TTL_S + 0.1
-    script.acknowledge()
-    script.accept()
+    for _ in range(3):  # The clock for leases would not count one long jump.
+        script.now += TTL_S / 2
+        script.acknowledge()
+        script.accept()
     assert len(group.machine.lessor.leases) == 0
