@@ -40,6 +40,16 @@ def tracing() -> list[str]:
     return [tool("strace"), *options, "-e", f"trace=!{silent}", "-o", TRACE]
 
 
+LIBFFI_PROBE = "mmap(NULL, 4096, PROT_READ|PROT_WRITE|PROT_EXEC, MAP_PRIVATE|MAP_ANONYMOUS, -1, 0)"
+"""The libffi of some Pythons tries this once when ctypes is imported, and continues without it if it is denied."""
+
+
+def without_probes(calls: list[str]) -> list[str]:
+    """Return the traced calls without the first `LIBFFI_PROBE` of each process."""
+    first_probes = {call.split()[0]: call for call in reversed(calls) if LIBFFI_PROBE in call}
+    return [call for call in calls if call not in first_probes.values()]
+
+
 def forbidden_calls(trace: str) -> list[str]:
     """Return the traced calls that systemd would reject."""
     assert "socket(" in trace, "the trace must show that the node was active"

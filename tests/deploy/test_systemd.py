@@ -4,6 +4,7 @@ import asyncio
 import os
 import re
 import shlex
+import sys
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -87,7 +88,7 @@ def test_servers_form_a_cluster_and_make_no_forbidden_system_call(tmp_path: Path
             assert "denied" not in nodes[0].container.output(*emergency, "--endpoints=db1", "status")
             _back_up(server, tmp_path / "backup", hosts[1])
             _follow(server, tmp_path / "follow", hosts[1], client)
-    assert systemd.forbidden_calls(trace.read_text()) == []
+    assert systemd.without_probes(systemd.forbidden_calls(trace.read_text())) == []
 
 
 @pytest.mark.parametrize(
@@ -102,6 +103,17 @@ def test_servers_form_a_cluster_and_make_no_forbidden_system_call(tmp_path: Path
 def test_a_forbidden_system_call_is_detected(call: str) -> None:
     allowed = "8 socket(AF_INET, SOCK_STREAM, IPPROTO_IP) = 4"
     assert systemd.forbidden_calls(f"{allowed}\n7 {call}\n") == [f"7 {call}"]
+
+
+@pytest.mark.long
+def test_the_calls_through_ctypes_work_if_writable_code_is_denied(tmp_path: Path) -> None:
+    program = "from ostraka_server import file_system; assert file_system._statx and file_system.memory_file('x')"
+    denying = (tool("strace"), "-o", str(tmp_path / "trace"), "-e", "trace=mmap")
+    output(*denying, sys.executable, "-c", program)
+    calls = (tmp_path / "trace").read_text().splitlines()
+    for number in (number for number, call in enumerate(calls, 1) if systemd.LIBFFI_PROBE in call):
+        output(*denying, "-e", f"inject=mmap:error=EPERM:when={number}", sys.executable, "-c", program)
+        assert f"{systemd.LIBFFI_PROBE} = -1 EPERM" in (tmp_path / "trace").read_text()
 
 
 def _set_up(directory: Path) -> Server:
@@ -159,7 +171,7 @@ def _back_up(server: Server, directory: Path, host: Host) -> None:
     (backup,) = (directory / "state").glob("*.db")
     path = f"{machine.mounts[0].target}/{backup.name}"
     assert "hello" in machine.output("ostraka", "backup", "query", path, "select * from kv_text")
-    assert systemd.forbidden_calls((directory / "trace").read_text()) == []
+    assert systemd.without_probes(systemd.forbidden_calls((directory / "trace").read_text())) == []
 
 
 def _follow(server: Server, directory: Path, host: Host, client: Container) -> None:
@@ -180,7 +192,7 @@ def _follow(server: Server, directory: Path, host: Host, client: Container) -> N
             process.terminate()
             assert process.wait() == 0
     assert "initial" in machine.output(*query)
-    assert systemd.forbidden_calls((directory / "trace").read_text()) == []
+    assert systemd.without_probes(systemd.forbidden_calls((directory / "trace").read_text())) == []
 
     (file,) = (directory / "state").glob("*.db")
     file.write_text("damaged")

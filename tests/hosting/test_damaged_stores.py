@@ -145,9 +145,8 @@ def test_a_store_that_is_found_damaged_at_startup_is_rebuilt(truncated: bool) ->
             node = cluster.followers[0]
             assert (node.up.replicas.log.base(FIRST_GROUP) > 0) == truncated
             await node.stop()
-            image = bytearray(node.disk.images[FIRST_GROUP])
-            image[image.index(b"value 50")] ^= 1
-            node.disk.images[FIRST_GROUP] = bytes(image)
+            # Unused parts of the file can have old copies of the value.
+            node.disk.images[FIRST_GROUP] = node.disk.images[FIRST_GROUP].replace(b"value 50", b"walue 50")
             cluster.watch.store_struck(node.name, FIRST_GROUP)
             node.start()
             await cluster.until_serves(node)

@@ -175,7 +175,7 @@ def test_init_explains_a_founder_with_other_settings(settings: dict[str, Any], p
 async def test_init_needs_the_node_in_members_and_a_release_that_supports_it(cluster: Cluster) -> None:
     one, old = founders(cluster, "ab")
     old.up.node.handshake.contributors.append(lambda hello: setattr(hello, "feature_level", MINIMUM - 1))
-    with pytest.raises(OstrakaError, match=r"node b runs release 0\.8"):
+    with pytest.raises(OstrakaError, match=r"node b runs release 0\.9"):
         await client_of(cluster, one).init_cluster(timeout=2.0)
     assert stages([one, old]) == {FormationStage.FORMATTED}
     outsider = cluster.join("x", through=[one])

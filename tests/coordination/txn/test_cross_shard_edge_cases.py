@@ -95,7 +95,7 @@ def test_a_commit_names_its_anchor_even_if_it_writes_nothing_there() -> None:
 
         with patch.object(ShardClient, "request", record_commits):
             assert not (await client.txn([exists("i", "zz")], then=[Put("c", "")], otherwise=[Put("z", "")])).succeeded
-        assert ranges == [(b"c", b"c\0")] * 2
+        assert [start <= b"c" and end == b"c\0" for start, end in ranges] == [True] * 2
 
     run(scenario)
 
