@@ -114,8 +114,9 @@ class Model:
         if request.owner in lock.queue:
             del lock.queue[request.owner]
         elif lock.holder and (request.force or request.owner == lock.holder) and not request.only_waiting:
+            keys = sum(lease == lock.holder for lease in self.keys.values())
             self._end(lock.holder)
-            return [1]
+            return [1, keys] if keys else [1]
         return [0]
 
     def _put(self, request: Any, lease: int = 0) -> Any:

@@ -1,12 +1,14 @@
 """etcd's revisions, versions, range ends and deletes, case by case."""
 
 from collections.abc import Sequence
+from functools import partial
 
 import pytest
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import DESCENDING, RangeRequest
 from ostraka_server.commands.results import DeleteResult, PutResult, Rejected
+from ostraka_server.levels import Level
 from ostraka_server.machine import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX, Machine, read
 from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.values import Row
@@ -183,10 +185,14 @@ def test_delete_whose_previous_rows_exceed_the_response_limit_changes_nothing() 
     assert apply(machine, entry(delete(b"0", b"\0"))) == [DeleteResult(revision + 1, 3, ())]
 
 
+first_entry = partial(entry, level=Level.FIRST)
+"""The first releases limit a delete by its size. `mvcc/test_large_deletes.py` tests today's rules."""
+
+
 def fill(machine: Machine, prefix: bytes, size: int) -> int:
     """Put values of 1 MiB that total about `size` bytes, and return their number."""
     commands = [put(prefix + b"%03d" % number, bytes(1 << 20)) for number in range(size >> 20)]
-    apply(machine, entry(*commands))
+    apply(machine, first_entry(*commands))
     return len(commands)
 
 
@@ -198,22 +204,22 @@ def test_a_delete_that_would_take_too_much_memory_changes_nothing() -> None:
     flush(machine, base)
     revision = machine.revision
     for command in (delete(b"k", b"l"), txn(then=[put(b"mark"), delete(b"k", b"l")])):
-        (rejected,) = apply(machine, entry(command))
+        (rejected,) = apply(machine, first_entry(command))
         assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.TOO_LARGE
         assert str(DELETE_BYTES_MAX) in rejected.message
         assert (machine.revision, machine.unflushed_bytes, base.scans_open) == (revision, 0, 0)
-    assert apply(machine, entry(delete(b"k001", b"l"))) == [DeleteResult(revision + 1, count - 1, ())]
+    assert apply(machine, first_entry(delete(b"k001", b"l"))) == [DeleteResult(revision + 1, count - 1, ())]
 
 
 @pytest.mark.deep
 def test_delete_of_too_many_small_keys_is_also_rejected() -> None:
     machine = empty()
-    apply(machine, entry(*(put(b"%05d" % number) for number in range(24_000))))
+    apply(machine, first_entry(*(put(b"%05d" % number) for number in range(24_000))))
     revision = machine.revision
-    (rejected,) = apply(machine, entry(delete(b"0", b"\0")))
+    (rejected,) = apply(machine, first_entry(delete(b"0", b"\0")))
     assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.TOO_LARGE
     assert machine.revision == revision
-    assert apply(machine, entry(delete(b"0", b"2"))) == [DeleteResult(revision + 1, 20_000, ())]
+    assert apply(machine, first_entry(delete(b"0", b"2"))) == [DeleteResult(revision + 1, 20_000, ())]
 
 
 @pytest.mark.deep
@@ -226,11 +232,11 @@ def test_deletes_of_a_transaction_share_one_size_limit() -> None:
     nested = [halves[0], txn(then=[halves[1]])]
     single = [*(delete(b"b%03d" % number) for number in range(DELETE_BYTES_MAX >> 21)), halves[0]]
     for deletes in (halves, nested, single):
-        (rejected,) = apply(machine, entry(txn(then=deletes)))
+        (rejected,) = apply(machine, first_entry(txn(then=deletes)))
         assert isinstance(rejected, Rejected) and rejected.reason == common_pb2.TOO_LARGE
         assert machine.revision == revision
     for half in halves:
-        (result,) = apply(machine, entry(txn(then=[half])))
+        (result,) = apply(machine, first_entry(txn(then=[half])))
         assert not isinstance(result, Rejected)
 
 

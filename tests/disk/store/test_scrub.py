@@ -161,8 +161,10 @@ def damages(database, table):
 @pytest.mark.parametrize("in_sql", [False, True])
 @pytest.mark.parametrize("table", ["recent", "settled", "version", "tail", "held", "past", "record"])
 def test_damage_to_any_kind_of_row_is_found(mixed_image, monkeypatch, in_sql, table):
+    factory = MemoryFactory(mixed_image)
+
     def is_accepted(*damage):
-        with closing(MemoryFactory(mixed_image).connect().writer) as database:
+        with closing(factory.connect().writer) as database:
             database.execute(*damage)
             try:
                 list(verify_in_steps(database, "store", Checks.ALL, in_sql=in_sql, step_rows=4))
@@ -172,7 +174,7 @@ def test_damage_to_any_kind_of_row_is_found(mixed_image, monkeypatch, in_sql, ta
 
     use_small_pages(monkeypatch)
     assert is_accepted("SELECT 'no damage'")
-    with closing(MemoryFactory(mixed_image).connect().writer) as database:
+    with closing(factory.connect().writer) as database:
         statements = list(damages(database, table))
     assert statements, "the table must have rows"
     assert [each for each in statements if is_accepted(*each)] == []

@@ -73,6 +73,7 @@ def test_space_amplification_of_the_indexed_layout_is_low_for_every_value_size(v
 def test_blocks_of_old_versions_fill_their_pages(factory: FileFactory, value_bytes: int) -> None:
     past = [PastRow(row.key, bytes(value_bytes), 2, 2, 1, 0, 3) for row in ROWS]
     with closing(Store.open(factory, OWNER)) as store:
+        store.write(Delta({}, (), {}, state(0)))  # The first flush creates the tables of the indexed layout.
         empty = store.used_bytes
         store.write(Delta({}, past, {}, state(1)))
         assert store.used_bytes - empty < 1.2 * len(past) * (40 + len(past[0].key) + value_bytes)

@@ -79,7 +79,7 @@ class Modelled(RuleBasedStateMachine):
         expected = [self.model.perform(self._with_known_fence(command)) for command in commands]
         several = list(map(self._with_token, commands))
         several = [batch(*several)] if together and commands else several
-        self.log.append(entry(*several, group_ms=self.time_ms, level=Level.LEASES))
+        self.log.append(entry(*several, group_ms=self.time_ms))
         results: Any = apply(self.machine, self.log[-1])
         if together and commands:
             (result,) = results

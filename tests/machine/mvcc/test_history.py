@@ -103,7 +103,7 @@ class FullCopies(RuleBasedStateMachine):
         if revision <= self.machine.revision:
             assert all_rows(at(self.machine, revision)) == self.copies[revision]
 
-    @rule(revision=st.integers(0, 30))
+    @rule(revision=st.integers(1, 30))  # The gateway rejects 0, with which a leader discards changes.
     def compact(self, revision: int) -> None:
         before, current = self.machine.compact_revision, self.machine.revision
         result = self._apply(compact(revision))

@@ -1,10 +1,9 @@
 """Bugs in splitting shards and in routing requests to them."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any
 from unittest.mock import patch
 
-from ostraka.v1.common_pb2 import LINEARIZABLE, Position
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka_server.commands.results import Rejected
 from ostraka_server.coordination import ranges
@@ -82,23 +81,25 @@ def incomplete_copies_used() -> Patches:
 
 def one_revision_for_all() -> Patches:
     """All shards are read at the revision of the first shard."""
-    original = ranges._revision_at
+    original = ranges._Parts.__init__
 
-    def revision_at(position: Position, key: bytes) -> int:
-        first = position.parts[0].revision
-        return first if first >= WAKES_AT else original(position, key)
+    def divide(self: Any, scatter: Scatter, request: RangeRequest) -> None:
+        original(self, scatter, request)
+        first = self.all[0].revision
+        for part in self.all if first >= WAKES_AT else ():
+            part.revision = first
 
-    return [patch.object(ranges, "_revision_at", revision_at)]
+    return [patch.object(ranges._Parts, "__init__", divide)]
 
 
 def positions_guessed() -> Patches:
     """The position is read first, and the rows are then read at a later revision."""
     original = ranges._count_and_pin_revisions
 
-    async def look(scatter: Scatter, request: RangeRequest, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
-        await original(scatter, request, parts, page)
-        for part in parts:
-            if part.revision >= WAKES_AT and not scatter.call.request.HasField("position"):
-                part.revision, part.strength = 0, LINEARIZABLE
+    async def look(request: RangeRequest, parts: Any, page: RangeResponse) -> None:
+        await original(request, parts, page)
+        for part in parts.all:
+            if part.revision >= WAKES_AT and not parts._scatter.call.request.HasField("position"):
+                part.revision = 0
 
     return [patch.object(ranges, "_count_and_pin_revisions", look)]

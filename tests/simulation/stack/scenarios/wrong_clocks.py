@@ -177,9 +177,10 @@ def read_around_a_wrong_clock(kind: str, error_s: float, lasts_s: float, pause_s
         while (at := at + random.uniform(0.2, 2)) < cluster.now:
             shards = random.choice(["aiq", "aiq", "ai", "iq", "a", "i", "q"])
             verdict = await trial.judge_read(at, shards)
-            # The times that the wrong clock has shown are doubtful too.
-            periods = (since, until), (since + error_s, until + error_s)
-            is_affected = any(trial.is_affected(at, shard, *period) for period in periods for shard in shards)
+            # The times that the wrong clock has shown are doubtful too. So are those that it would have shown until
+            # a shard's next write, because only that write reveals the correction.
+            cases = (at, since, until), (at, since + error_s, until + error_s), (at - error_s, since, until)
+            is_affected = any(trial.is_affected(time, shard, *period) for time, *period in cases for shard in shards)
             if verdict == "rejected" and not is_affected:
                 verdict += " before" if at < since else " after"
             verdicts[verdict] += 1
