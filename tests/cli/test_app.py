@@ -3,6 +3,7 @@
 import importlib.metadata
 import os
 import re
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -232,6 +233,22 @@ def test_naming_a_command_imports_neither_grpc_nor_the_server_nor_rich() -> None
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.deep
+def test_a_short_command_imports_only_the_parts_of_the_sdk_that_it_uses() -> None:
+    script = (
+        "import atexit, sys; from ostraka._cli import main; atexit.register(lambda: print(*sys.modules.copy())); main()"
+    )
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        arguments = f"--endpoints=127.0.0.1:{refusing.getsockname()[1]}", "--timeout=0.01", "get", "k"
+        done = subprocess.run([sys.executable, "-c", script, *arguments], capture_output=True, text=True)
+
+    assert done.returncode == Exit.UNAVAILABLE, done.stderr
+    imported = set(done.stdout.split())
+    assert "ostraka.aio" in imported
+    assert not imported & {"ostraka._aio.queue.worker", "ostraka._aio.cache.cache", "ostraka._aio.recipes.semaphore"}
 
 
 def test_without_the_extra_the_command_explains_how_to_install_it(

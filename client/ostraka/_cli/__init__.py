@@ -9,6 +9,7 @@ from ostraka._cli.exits import Exit
 from ostraka._util.extras import FOR_CLIENTS, FOR_NODES, missing
 from ostraka._util.init_process import exit_on_sigterm
 lazy from ostraka._cli.app import run
+lazy from ostraka._cli.session import Session
 
 STARTUP_OBJECTS_MAX = 200_000
 """Exceeds the number of objects that the imports create, so that a short command never collects garbage."""
@@ -28,7 +29,7 @@ def main() -> None:
     exit_on_sigterm()
     _postpone_first_collection()
 
-    code = run()
+    code = run(session=Session(owns_process=True))
     gc.freeze()  # Otherwise the exiting interpreter searches all imported modules for garbage, several times.
     sys.exit(code)
 

@@ -122,6 +122,9 @@ SYNONYMS = {
 }
 """Maps names that users commonly try to the command to suggest instead."""
 
+SHORT_COMMANDS = frozenset({"put", "get", "del", "range", "ls", "history", "increment", "expire", "ttl", "position"})
+"""The commands that spend most of their time on imports. They do not fork, and nothing else waits for their loop."""
+
 EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, meaning in MEANINGS.items())
 
 
@@ -160,6 +163,10 @@ class Commands(click.Group):
             if suggestions:
                 ctx.fail(f"No such command {typed!r}. Did you mean {suggestions[0]!r}?")
 
+        session = ctx.find_object(Session)
+        if typed in SHORT_COMMANDS and session is not None and session.owns_process:
+            _import_sdk_on_demand()
+
         name, command, arguments = super().resolve_command(ctx, args)
         if command is not None and not ctx.resilient_parsing:
             _check_typography(ctx, command, arguments)
@@ -176,6 +183,17 @@ class Commands(click.Group):
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             return Exit.BROKEN_PIPE
         return code if isinstance(code, int) else Exit.OK
+
+
+def _import_sdk_on_demand() -> None:
+    """Make the SDK's imports lazy, so that a command does not load queues, caches and the like unless it uses them."""
+
+    def is_lazy(importer: str | None, imported: str, names: tuple[str, ...] | None) -> bool:
+        # Generated protobuf modules import their dependencies only for the side effect.
+        return importer is not None and importer.startswith("ostraka.") and not importer.endswith("_pb2")
+
+    sys.set_lazy_imports_filter(is_lazy)
+    sys.set_lazy_imports("all")
 
 
 def _is_broken_pipe(error: OSError) -> bool:

@@ -59,6 +59,8 @@ class Session:
     connect: Connect = sdk_client
     token_file: Path | None = None
     """The value of --token-file, which overrides the environment."""
+    owns_process: bool = False
+    """Whether the process runs nothing but this command, which may then change the interpreter's settings."""
 
     def credentials(self) -> dict[str, Any]:
         """Return the client option `token` or `token_file`, if there is one. Raises ValueError."""
