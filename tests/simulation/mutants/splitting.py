@@ -1,10 +1,11 @@
 """Bugs in splitting shards and in routing requests to them."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 from unittest.mock import patch
 
-from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
+from ostraka.v1.common_pb2 import LINEARIZABLE
+from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.commands.results import Rejected
 from ostraka_server.coordination import ranges
 from ostraka_server.coordination.scatter import Scatter
@@ -94,12 +95,13 @@ def one_revision_for_all() -> Patches:
 
 def positions_guessed() -> Patches:
     """The position is read first, and the rows are then read at a later revision."""
-    original = ranges._count_and_pin_revisions
+    original = ranges._PageBuilder.requests
 
-    async def look(request: RangeRequest, parts: Any, page: RangeResponse) -> None:
-        await original(request, parts, page)
-        for part in parts.all:
-            if part.revision >= WAKES_AT and not parts._scatter.call.request.HasField("position"):
-                part.revision = 0
+    def requests(self: Any, parts: Any) -> Iterator[RangeRequest]:
+        for request in original(self, parts):
+            if request.revision >= WAKES_AT and not parts._scatter.call.request.HasField("position"):
+                request.revision, request.strength = 0, LINEARIZABLE
+                request.ClearField("ahead")
+            yield request
 
-    return [patch.object(ranges, "_count_and_pin_revisions", look)]
+    return [patch.object(ranges._PageBuilder, "requests", requests)]
