@@ -44,7 +44,7 @@ NEEDS: Mapping[Audience, Need] = {
 """The permissions on the cluster that the audiences stand for."""
 
 _SERVICES: Mapping[str, Mapping[Audience, str]] = {
-    "grpc.health.v1.Health": {Audience.ANYONE: "Check Watch"},
+    "grpc.health.v1.Health": {Audience.ANYONE: "Check List Watch"},
     "grpc.reflection.v1.ServerReflection": {Audience.ANYONE: "ServerReflectionInfo"},
     "grpc.reflection.v1alpha.ServerReflection": {Audience.ANYONE: "ServerReflectionInfo"},
     "xds.service.orca.v3.OpenRcaService": {Audience.ANYONE: "StreamCoreMetrics"},

@@ -110,6 +110,7 @@ REQUESTS: dict[str, Response] = {
     "ostraka.v1.Access.WhoAmI": {},
     "ostraka.v1.Access.GetPolicy": {},
     "grpc.health.v1.Health.Check": {"service": "ostraka.v1.KV"},
+    "grpc.health.v1.Health.List": {},
     "grpc.health.v1.Health.Watch": {"service": f"shard-{SHARD}"},
 }
 WATCH_SECONDS = "1"
@@ -188,6 +189,7 @@ def check_every_rpc(cluster: Cluster, endpoint: str, *, voter: str = "n2", shard
     active = [node["node"] for node in responses["ostraka.v1.Cluster.Nodes"][0]["nodes"] if node["state"] == "ACTIVE"]
     assert sorted(active) == [member.name for member in cluster]
     assert responses["grpc.health.v1.Health.Check"] == [{"status": "SERVING"}]
+    assert responses["grpc.health.v1.Health.List"][0]["statuses"][f"shard-{SHARD}"] == {"status": "SERVING"}
     assert responses["grpc.health.v1.Health.Watch"] == [{"status": "SERVING"}]
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import grpc
-from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse
 
 from ostraka_server.api.grpc.context import Context
 from ostraka_server.flow.budget import IterationBudget
@@ -30,7 +30,7 @@ UNKNOWN: int = HealthCheckResponse.SERVICE_UNKNOWN
 
 
 class Health:
-    """Implements the Check and Watch methods of the standard gRPC health service."""
+    """Implements the standard gRPC health service."""
 
     def __init__(self, services: Iterable[str], is_healthy: Callable[[], bool] = lambda: True) -> None:
         """Report on the node and on `services`. Call `refresh` whenever the result of `is_healthy` may have changed."""
@@ -83,7 +83,7 @@ class Health:
         return SERVING if serving and not self._is_retired else NOT_SERVING
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """Return the handler for Check and Watch. Other methods fail with UNIMPLEMENTED.
+        """Return the handler for Check, List and Watch. Other methods fail with UNIMPLEMENTED.
 
         The generated `add_HealthServicer_to_server` is not used. It requires every method that the installed version
         of grpcio-health-checking defines, and newer versions define more.
@@ -91,6 +91,9 @@ class Health:
         codec = (HealthCheckRequest.FromString, HealthCheckResponse.SerializeToString)
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Check": grpc.unary_unary_rpc_method_handler(self.Check, *codec),
+            "List": grpc.unary_unary_rpc_method_handler(
+                self.List, HealthListRequest.FromString, HealthListResponse.SerializeToString
+            ),
             "Watch": grpc.unary_stream_rpc_method_handler(self.Watch, *codec),
         }
         return grpc.method_handlers_generic_handler("grpc.health.v1.Health", methods)
@@ -103,6 +106,10 @@ class Health:
                 grpc.StatusCode.NOT_FOUND, f"unknown service {request.service[:80]!r}; the known services are: {known}"
             )
         return HealthCheckResponse(status=status)
+
+    async def List(self, request: HealthListRequest, context: Context) -> HealthListResponse:
+        names = *self._names, *self._shard_has_leader
+        return HealthListResponse(statuses={name: HealthCheckResponse(status=self.status(name)) for name in names})
 
     async def Watch(self, request: HealthCheckRequest, context: Context) -> None:
         """Stream a service's health status to the client: the current one, and then every change until cancellation."""
