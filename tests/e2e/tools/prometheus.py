@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import urllib.error
 import urllib.request
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -68,6 +69,9 @@ class Prometheus:
         try:
             with urllib.request.urlopen(f"http://{self._address}{path}", timeout=10) as response:
                 body: bytes = response.read()
+        except urllib.error.HTTPError as error:
+            error.close()  # It holds the response.
+            return None
         except OSError:
             return None
         return body
