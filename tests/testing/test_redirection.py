@@ -198,8 +198,13 @@ def bill(order):
 """
 
 POOL_TESTS = """
-import multiprocessing, pytest, billing
+import multiprocessing.util, tempfile, pytest, billing
 from concurrent.futures import ProcessPoolExecutor
+
+# A fork server cannot bind its socket if TMPDIR has 76 to 79 characters, and that length depends on the test run.
+tempfile.tempdir = "/tmp"
+multiprocessing.util.get_temp_dir()
+tempfile.tempdir = None
 
 def bill_in_a_pool(method, order, is_nested):
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context(method)) as pool:
