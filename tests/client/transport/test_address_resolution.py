@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from contextlib import suppress
 
 import pytest
 
@@ -104,6 +105,11 @@ def test_a_stream_continues_while_its_node_rejects_new_ones() -> None:
         await stream.send(b"before")
         assert await stream.receive() == b"before"
         stopping = asyncio.create_task(server.stop(30))
+        # grpcio can leave a stream that arrives at the very start of a stop unanswered until the grace period ends.
+        with suppress(ConnectionError):
+            while True:
+                _, writer = await asyncio.open_connection("127.0.0.1", port)
+                writer.transport.abort()
         while await answered(transport, address):
             clock.seconds += LOOKUP_REUSED_S
         clock.seconds += LOOKUP_REUSED_S
