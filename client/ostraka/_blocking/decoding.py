@@ -1,6 +1,7 @@
 """Decodes the values of a blocking typed cache away from the loop thread, which must not run the user's validators."""
 
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -8,7 +9,7 @@ from typing import Any
 from ostraka._aio.typed import decoding
 from ostraka._aio.typed.codec import Codec
 from ostraka._blocking.waiting import spawn
-from ostraka._util import main_hub, thread_signals
+from ostraka._util import main_hub, process, thread_signals
 
 
 class Decoder(decoding.Decoder):
@@ -40,12 +41,25 @@ class Decoder(decoding.Decoder):
             report()
 
     def _start_thread(self) -> None:
-        if self._arrived and not self._has_thread:
-            self._has_thread = True
-            try:
-                spawn(self._decode_arrived, "ostraka-decoder")
-            except RuntimeError:  # The interpreter is exiting, or has too many threads.
-                self._has_thread = False
+        if not self._arrived or self._has_thread:
+            return
+        self._has_thread = True
+        if main_hub.spawn(self._decode_arrived):
+            return
+
+        # A child would inherit the locks that the thread holds in a validator or while it writes to a log file.
+        allow_forks = process.delay_forks()
+        try:
+            spawn(partial(self._decode_then, allow_forks), "ostraka-decoder")
+        except RuntimeError:  # The interpreter is exiting, or has too many threads.
+            self._has_thread = False
+            allow_forks()
+
+    def _decode_then(self, finish: Callable[[], None]) -> None:
+        try:
+            self._decode_arrived()
+        finally:
+            finish()
 
     def _decode_arrived(self) -> None:
         try:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from ostraka import errors
+from ostraka._util import process
 from tests.client.aio.lifecycle.stage import TIMEOUT_S, AsyncioStage, FaultyCluster, ThreadsStage, in_child
 from tests.client.aio.watches.watching import HANG_S
 from tests.client.blocking.threads import needs_fork
@@ -158,6 +159,20 @@ def test_a_forked_worker_inherits_the_last_valid_values(stage):
     put(stage, timeout="6O")
     stage.call(cache.sync)
     in_child(stage, check)
+
+
+def test_a_fork_waits_for_the_decoder_thread_which_could_hold_the_lock_of_a_log_file():
+    seen = queue.Queue()
+
+    def decode(data):
+        seen.put((threading.current_thread().name, bool(process.fork_delays)))
+        return int(data)
+
+    with ThreadsStage() as stage:
+        cache = cache_of(stage, decode)
+        put(stage, timeout="90")
+        cache.sync()
+        assert seen.get(timeout=HANG_S) == ("ostraka-decoder", True)
 
 
 def test_no_validator_runs_on_the_loop_thread():
