@@ -221,12 +221,15 @@ def test_two_clients_never_consider_the_same_lock_held(seed):
                 for _ in range(random.randrange(8)):
                     await client.process.clock.sleep(random.uniform(0.0, TTL / 4))
                     held = [
-                        each for each in holders if each._holds and each._is_valid(next(iter(each._holds.values())))
+                        each
+                        for each in holders
+                        if each._ownership.by_owner
+                        and each._ownership.is_valid(next(iter(each._ownership.by_owner.values())))
                     ]
                     assert len(held) <= 1, "two clients consider the lock held"
                 holders.remove(lock)
                 if random.random() < 0.2:  # Abandon the lock, as a killed client would.
-                    lock._forget(*lock._holds.values())
+                    lock._forget(*lock._ownership.by_owner.values())
                     continue
                 try:
                     await lock.release()

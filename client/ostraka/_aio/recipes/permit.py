@@ -4,13 +4,13 @@ from abc import abstractmethod
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from ostraka._aio.locks.blocks import LockHold
-from ostraka._aio.locks.lock import BaseLock, Grant, discard_holds
+from ostraka._aio.locks.lock import BaseLock, Grant
+from ostraka._aio.locks.ownership import StackedOwnership
 from ostraka._aio.recipes.backlog import LONG_LINE, Backlog, LineIsSplit
 from ostraka._aio.recipes.line import Contention, Line, Place
 from ostraka._core.leases.acquisition import Acquisition
 from ostraka._core.leases.call_site import CallSite
-from ostraka._core.leases.lease import RETRY_PAUSE_S, Hold
+from ostraka._core.leases.lease import RETRY_PAUSE_S
 from ostraka._protocol.codec import Bytes
 from ostraka._protocol.key_ranges import prefix_end
 from ostraka._util.clock import interruptible
@@ -34,13 +34,12 @@ class Permit(BaseLock):
     """The role of the contenders that can keep this one waiting. The default stands for every role."""
     _limit = 1
     """The number of those contenders that it takes. With as many holds of its own, a caller would wait for itself."""
+    _ownership_class = StackedOwnership
 
     def __init__(self, line: Line, name: Bytes, **options: Any) -> None:
         """Create a handle without acquiring it. Applications use `Client.semaphore` or `Client.rwlock` instead."""
         super().__init__(lambda: line.leasing, name, **options)
         self._line = line
-        self._earlier_holds: list[LockHold] = []
-        """The holds whose owners have acquired this object again, oldest first."""
 
     async def locked(self) -> bool:
         """Ask the cluster whether a new contender would have to wait.
@@ -88,34 +87,10 @@ class Permit(BaseLock):
     def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
         # The caller may hold the recipe through other objects, whose renewed holds the client knows.
         renewed = [hold for key, hold in self._leasing.holds.items() if key.startswith(self._line.contenders)]
-        holds = {*renewed, *self._all_holds()}
-        own = [hold for hold in holds if self._is_stuck_behind(hold, site, has_limit=has_limit)]
+        holds = {*renewed, *self._ownership.all_holds()}
+        own = [hold for hold in holds if self._ownership.is_stuck_behind(hold, self._me(), site, has_limit=has_limit)]
         if len(own) >= self._limit:
             raise self._error("is already held by this thread or task, which would wait for itself: release it first")
-
-    def _begin(self, site: CallSite, grant: Grant) -> None:
-        earlier = self._holds.get(self._me())
-        if earlier is not None:
-            self._earlier_holds.append(earlier)
-        discard_holds(self._earlier_holds, lambda other: not self._is_valid(other))
-        super()._begin(site, grant)
-
-    def _forget(self, hold: Hold) -> None:
-        super()._forget(hold)
-        discard_holds(self._earlier_holds, lambda other: other is hold)
-
-        # The owner's previous hold becomes its current one again.
-        earlier = next((other for other in self._earlier_holds[::-1] if other.owner is hold.owner), None)
-        if earlier is not None and hold.owner not in self._holds:
-            self._earlier_holds.remove(earlier)
-            self._holds[hold.owner] = earlier
-
-    def _all_holds(self) -> list[LockHold]:
-        return [*super()._all_holds(), *self._earlier_holds]
-
-    def _restart_in_child(self) -> None:
-        super()._restart_in_child()
-        self._earlier_holds = []
 
 
 class _Admission(Contention[Grant]):

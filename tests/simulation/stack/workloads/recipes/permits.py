@@ -58,7 +58,7 @@ class _Holder:
 
     @property
     def is_valid(self) -> bool:
-        return not self.hold.is_released and self.permit._is_valid(self.hold)
+        return not self.hold.is_released and self.permit._ownership.is_valid(self.hold)
 
 
 class _Permits:
