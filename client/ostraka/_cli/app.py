@@ -17,6 +17,7 @@ import click
 from ostraka._cli.exits import MEANINGS, Exit
 from ostraka._cli.output.console import note
 from ostraka._cli.session import Failure, Session, global_options
+from ostraka._util.eager_imports import import_sdk_on_demand
 from ostraka._util.parsing.text import TYPOGRAPHIC_DASHES, TYPOGRAPHIC_QUOTES
 
 # The module in `commands` and the function of each command, by topic and in the order of --help.
@@ -165,7 +166,7 @@ class Commands(click.Group):
 
         session = ctx.find_object(Session)
         if typed in SHORT_COMMANDS and session is not None and session.owns_process:
-            _import_sdk_on_demand()
+            import_sdk_on_demand()
 
         name, command, arguments = super().resolve_command(ctx, args)
         if command is not None and not ctx.resilient_parsing:
@@ -183,17 +184,6 @@ class Commands(click.Group):
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             return Exit.BROKEN_PIPE
         return code if isinstance(code, int) else Exit.OK
-
-
-def _import_sdk_on_demand() -> None:
-    """Make the SDK's imports lazy, so that a command does not load queues, caches and the like unless it uses them."""
-
-    def is_lazy(importer: str | None, imported: str, names: tuple[str, ...] | None) -> bool:
-        # Generated protobuf modules import their dependencies only for the side effect.
-        return importer is not None and importer.startswith("ostraka.") and not importer.endswith("_pb2")
-
-    sys.set_lazy_imports_filter(is_lazy)
-    sys.set_lazy_imports("all")
 
 
 def _is_broken_pipe(error: OSError) -> bool:

@@ -23,5 +23,19 @@ def keep_imports_eager() -> None:
     sys.set_lazy_imports_filter(is_lazy)
 
 
+def import_sdk_on_demand() -> None:
+    """Make the SDK's imports lazy, for a short command that neither forks nor uses the blocking client."""
+
+    def is_lazy(importer: str | None, imported: str, names: tuple[str, ...] | None) -> bool:
+        return importer is not None and importer.startswith("ostraka.") and not _is_generated(importer)
+
+    sys.set_lazy_imports_filter(is_lazy)
+    sys.set_lazy_imports("all")
+
+
 def _must_be_eager(module: str) -> bool:
-    return module.endswith("_pb2") or (module.startswith(_EAGER) and not module.startswith(_MAY_BE_LAZY))
+    return _is_generated(module) or (module.startswith(_EAGER) and not module.startswith(_MAY_BE_LAZY))
+
+
+def _is_generated(module: str) -> bool:
+    return module.endswith("_pb2")
