@@ -1,7 +1,6 @@
 """Decodes the values of a blocking typed cache away from the loop thread, which must not run the user's validators."""
 
 from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -9,7 +8,7 @@ from typing import Any
 from ostraka._aio.typed import decoding
 from ostraka._aio.typed.codec import Codec
 from ostraka._blocking.waiting import spawn
-from ostraka._util import main_hub, process, thread_signals
+from ostraka._util import main_hub, thread_signals
 
 
 class Decoder(decoding.Decoder):
@@ -44,22 +43,11 @@ class Decoder(decoding.Decoder):
         if not self._arrived or self._has_thread:
             return
         self._has_thread = True
-        if main_hub.spawn(self._decode_arrived):
-            return
-
-        # A child would inherit the locks that the thread holds in a validator or while it writes to a log file.
-        allow_forks = process.delay_forks()
         try:
-            spawn(partial(self._decode_then, allow_forks), "ostraka-decoder")
+            # A child would inherit the locks that the thread holds in a validator or while it writes to a log file.
+            spawn(self._decode_arrived, "ostraka-decoder", delays_forks=True)
         except RuntimeError:  # The interpreter is exiting, or has too many threads.
             self._has_thread = False
-            allow_forks()
-
-    def _decode_then(self, finish: Callable[[], None]) -> None:
-        try:
-            self._decode_arrived()
-        finally:
-            finish()
 
     def _decode_arrived(self) -> None:
         try:

@@ -38,12 +38,27 @@ def current_caller() -> object:
     return threading.current_thread()
 
 
-def spawn(function: Callable[[], object], name: str) -> None:
-    """Run a function of the application in a new thread, or in a new greenlet if the application uses greenlets."""
-    if not main_hub.spawn(function):
+def spawn(function: Callable[[], object], name: str, *, delays_forks: bool = False) -> None:
+    """Run a function of the application in a new thread, or in a new greenlet if the application uses greenlets.
+
+    With `delays_forks`, a fork waits for a limited time until that thread has ended.
+    """
+    if main_hub.spawn(function):
+        return
+
+    def run() -> None:
+        try:
+            thread_signals.call_unblocked(function)
+        finally:
+            allow_forks()
+
+    allow_forks = process.delay_forks() if delays_forks else lambda: None
+    try:
         # Starting a named thread waits until it runs, which the loop thread must not do. An unnamed thread does it.
-        start_named = partial(process.start_thread, partial(thread_signals.call_unblocked, function), name)
-        process.start_thread(start_named)
+        process.start_thread(partial(process.start_thread, run, name))
+    except RuntimeError:
+        allow_forks()
+        raise
 
 
 def new_signal() -> tuple[Callable[[], object], Callable[[], object]]:
