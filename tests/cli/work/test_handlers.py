@@ -38,7 +38,7 @@ type Undefined = TypedJob[Missing]
 )
 def test_an_undefined_name_or_an_alias_does_not_hide_the_annotation_of_the_job(header, signature, expected):
     module = {"Job": Job, "TypedJob": TypedJob}
-    exec(f"{header}{ALIASES}def handle{signature}: ...", module)  # noqa: S102
+    exec(f"{header}{ALIASES}def handle{signature}: ...", module)  # noqa: S102  # Each case needs its own signature.
     handle = module["handle"]
 
     assert annotated_type(handle) == expected

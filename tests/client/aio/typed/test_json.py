@@ -250,7 +250,7 @@ def test_a_custom_codec_replaces_json():
 
 @dataclass
 class Incomplete:
-    part: Undefined  # noqa: F821
+    part: Undefined  # noqa: F821  # The test needs an undefined name.
 
 
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, "users/", User("Ada"), Incomplete])

@@ -231,7 +231,7 @@ def test_a_put_repairs_a_misspelling_and_a_job_may_have_one(kind):
 
 
 class Open(TypedDict):
-    __pydantic_config__ = {"extra": "allow"}  # noqa: RUF012
+    __pydantic_config__ = {"extra": "allow"}  # noqa: RUF012  # pydantic reads this class attribute.
     enabled: NotRequired[bool]
 
 
