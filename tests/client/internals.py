@@ -3,7 +3,7 @@
 import asyncio
 
 from ostraka import aio
-from ostraka._blocking import loop_thread
+from ostraka._blocking.loop.thread import THREAD_NAME, LoopThread, threads
 
 
 def core_of(client):
@@ -37,9 +37,9 @@ def link_of(blocking_object):
     return blocking_object._portal._link
 
 
-def background_thread() -> loop_thread.LoopThread:
+def background_thread() -> LoopThread:
     """Return the thread that the open blocking clients share."""
-    return loop_thread._shared[loop_thread.THREAD_NAME]
+    return threads.accepting[THREAD_NAME]
 
 
 def background_loop() -> asyncio.AbstractEventLoop:

@@ -21,7 +21,7 @@ from ostraka._aio.transactional import Decorator, Transactional, TransactionalMe
 from ostraka._blocking.access import Access
 from ostraka._blocking.generated.client import ClientMethods
 from ostraka._blocking.generated.typed import TypedFactory
-from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.loop.portal import Portal
 from ostraka._blocking.rows import Rows
 from ostraka._blocking.transactions import Transaction, transact
 from ostraka._blocking.watches import Subscription, Watch

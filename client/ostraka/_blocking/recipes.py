@@ -8,7 +8,7 @@ from typing import Self
 from ostraka._aio.recipes import permit, registration, rwlock, semaphore
 from ostraka._blocking.generated.recipes import BarrierMethods, PermitMethods, ReadWriteLockMethods, RegistrationMethods
 from ostraka._blocking.locks import BaseLock
-from ostraka._blocking.loop_thread import Portal, called_here
+from ostraka._blocking.loop.portal import Portal, called_here
 from ostraka._protocol.codec import Duration
 from ostraka._util.public import public
 from ostraka.errors import ClientClosed

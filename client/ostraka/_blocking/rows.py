@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import NoReturn
 
-from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.loop.portal import Portal
 from ostraka._core.calls.scan import Scan, no_truth_value
 from ostraka._protocol.position import Position
 from ostraka._protocol.values import KeyValue

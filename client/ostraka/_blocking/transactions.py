@@ -12,7 +12,7 @@ from ostraka._aio.queue.typed_jobs import BaseTypedJob
 from ostraka._aio.transactional import bound_arguments, check_not_generator, is_interruption
 from ostraka._aio.transactions.attempts import Attempts
 from ostraka._blocking.generated.transactions import TransactionMethods
-from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.loop.portal import Portal
 from ostraka._blocking.queue import Job
 from ostraka._core.calls.bulk import listed_keys
 from ostraka._protocol.codec import Bytes

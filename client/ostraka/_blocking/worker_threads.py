@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from ostraka._aio.queue import Job
 from ostraka._aio.queue.worker import Worker, check_has_run
-from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.loop.portal import Portal
 from ostraka._util import thread_signals
 from ostraka._util.background import start_task
 from ostraka.errors import ClientClosed

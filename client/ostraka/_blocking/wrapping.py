@@ -4,7 +4,9 @@ import functools
 from collections.abc import Callable, Coroutine
 from typing import Any, Self, cast
 
-from ostraka._blocking.loop_thread import LoopBlocked, Portal, is_loop_thread
+from ostraka._blocking.loop.link import LoopBlocked
+from ostraka._blocking.loop.portal import Portal
+from ostraka._blocking.loop.thread import threads
 
 
 class Wrapper[Inner]:
@@ -27,7 +29,7 @@ class Wrapper[Inner]:
         try:
             return self._portal.run(start(self._inner), is_short=is_short)
         except LoopBlocked:
-            if not is_loop_thread():  # The call has run, and a callback has raised the exception.
+            if not threads.is_any_current():  # The call has run, and a callback has raised the exception.
                 raise
 
         # The caller is a finalizer on the loop thread, which cannot wait for its own loop.

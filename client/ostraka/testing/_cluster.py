@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from ostraka import aio
 from ostraka._blocking.client import Client
-from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.loop.portal import Portal
 from ostraka._blocking.recipes import ReadWriteLock
 from ostraka._core.routing.registry import unrecorded
 from ostraka._core.routing.router import SYSTEM_SHARD

@@ -6,7 +6,7 @@ from ostraka._aio.locks.lock import BaseLock, fences_behind
 from ostraka._aio.queue import Job, claim_lease
 from ostraka._aio.recipes.rwlock import ReadWriteLock
 from ostraka._blocking.generated.typed_queue import TypedJob
-from ostraka._blocking.loop_thread import called_here
+from ostraka._blocking.loop.portal import called_here
 from ostraka._blocking.wrapping import unwrapped
 from ostraka._protocol.codec import lease_id, name_and_token
 

@@ -21,7 +21,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 from ostraka import aio
-from ostraka._blocking import loop_thread
+from ostraka._blocking.loop import link
 from ostraka._blocking.wrapping import unwrapped
 from ostraka._core.routing import registry
 from ostraka._core.routing.endpoints import token_from_env
@@ -147,13 +147,13 @@ class _RedirectedClients:
     def reopen(self) -> None:
         """Give the clients that the application has closed new cores, so that the next fixture can start it again."""
         for client in list(self._clients):
-            loop_thread.reopen(client)
+            link.reopen(client)
             if core_of(client).leasing.is_closed:
                 self._redirect(client)
 
     def _redirect(self, client: aio.Client) -> None:
         if not self._for_session:  # The test may close the client.
-            self._undo.callback(loop_thread.reopen, client)
+            self._undo.callback(link.reopen, client)
         self._undo.enter_context(visiting(client, self._endpoints, _EnvironmentToken()))
         self._clients.add(client)
         if self._for_session:

@@ -15,7 +15,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka import Client, errors
-from ostraka._blocking import loop_thread
+from ostraka._blocking.loop.thread import LoopThread
 from ostraka._core.calls import detours, direct, discovery
 from ostraka._core.leases import validity
 from ostraka._transport import loan
@@ -71,7 +71,7 @@ three_nodes = pytest.mark.parametrize("cluster", [3], indirect=True)
 
 def warm_up(client):
     """Make puts until one needs no event loop, and no refresh will recall its connection."""
-    router, thread = core_of(client).caller.router, loop_thread.LoopThread
+    router, thread = core_of(client).caller.router, LoopThread
     client.put("warm", "")
 
     # The loop may not have withdrawn an interrupted call yet. If it does so during a later call, it stops lending.
@@ -199,8 +199,8 @@ def test_transact_retries_after_a_conflict(client):
 
 
 def test_concurrent_threads_are_batched(client, cluster, node, pool, monkeypatch):
-    submitted, submit = threading.Semaphore(0), loop_thread.LoopThread.submit
-    monkeypatch.setattr(loop_thread.LoopThread, "submit", lambda *args: (submit(*args), submitted.release()))
+    submitted, submit = threading.Semaphore(0), LoopThread.submit
+    monkeypatch.setattr(LoopThread, "submit", lambda *args: (submit(*args), submitted.release()))
     cluster.hold(node, b"first")
     first = pool.submit(client.put, "key", "first")
     held = cluster.held.get(timeout=WAIT_S)
@@ -463,7 +463,7 @@ def time_out():
 
 def interrupt_twice():
     def interrupt_the_cleanup(frame, event, _):
-        if event == "call" and frame.f_globals["__name__"] == loop_thread.__name__:
+        if event == "call" and frame.f_globals["__package__"] == "ostraka._blocking.loop":
             raise Interrupt
 
     sys.setprofile(interrupt_the_cleanup)

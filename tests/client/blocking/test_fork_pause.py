@@ -6,10 +6,11 @@ pytestmark = needs_fork
 
 BUSY_LOOP = """
 import warnings
-from ostraka._blocking import fork_pause, loop_thread
+from ostraka._blocking.loop import fork_pause
+from ostraka._blocking.loop.thread import THREAD_NAME, threads
 warnings.simplefilter("ignore", DeprecationWarning)  # The process has threads.
 client.put("k", "v")
-loop = loop_thread._shared[loop_thread.THREAD_NAME]._loop
+loop = threads.accepting[THREAD_NAME]._loop
 
 library_lock = threading.Lock()
 has_begun = threading.Event()
@@ -53,7 +54,7 @@ def test_a_callback_that_waits_for_the_forking_thread_blocks_neither_the_fork_no
 
 SLOW_LOOKUP = """
 import asyncio, warnings
-from ostraka._blocking import fork_pause
+from ostraka._blocking.loop import fork_pause
 from ostraka._transport import connector
 from ostraka._util import process
 warnings.simplefilter("ignore", DeprecationWarning)  # The process has threads.

@@ -11,7 +11,8 @@ from gevent import monkey
 monkey.patch_all()
 import gevent, logging, warnings
 {SETTING}
-from ostraka._blocking import logs, loop_thread
+from ostraka._blocking import logs
+from ostraka._blocking.loop.thread import THREAD_NAME, threads
 from ostraka._blocking.waiting import new_lock, thread_id
 logs.FLUSH_S_MAX = 20
 logger = logging.getLogger("ostraka")
@@ -19,7 +20,7 @@ client.put("key", "")
 
 def log_on_loop(*messages):
     '''Log on the background thread, and wait for that without running the hub.'''
-    loop = loop_thread._shared[loop_thread.THREAD_NAME]._loop
+    loop = threads.accepting[THREAD_NAME]._loop
     logged = new_lock()
     logged.acquire()
     for message in messages:
@@ -60,7 +61,7 @@ def test_a_greenlet_can_wait_for_a_handler_that_has_a_record_of_the_loop():
 BACKLOG = """
 @handle_with
 def emit(message):
-    while loop_thread._alive:
+    while threads.alive:
         gevent.idle()
     print(message, flush=True)
 

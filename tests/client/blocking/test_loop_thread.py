@@ -10,7 +10,7 @@ import pytest
 
 from ostraka import Client, aio, errors
 from ostraka._blocking.call import BlockingCall
-from ostraka._blocking.loop_thread import LoopThread
+from ostraka._blocking.loop.thread import LoopThread
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Reply

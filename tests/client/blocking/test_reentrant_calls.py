@@ -13,8 +13,8 @@ from contextlib import suppress
 import pytest
 
 from ostraka import Client, errors
-from ostraka._blocking import loop_thread
 from ostraka._blocking.logs import LOGGERS
+from ostraka._blocking.loop import standby
 from tests.client.blocking.threads import cluster as cluster
 from tests.client.blocking.threads import loop_threads, printed, started
 from tests.client.internals import background_loop, background_thread, core_of, link_of
@@ -58,7 +58,7 @@ def test_calls_on_the_background_thread_return_their_results(client, cluster):
     assert client.get("key").value == b"older"
     client.close()
     assert not cluster.sessions
-    assert not [each for each in threading.enumerate() if each.name == loop_thread.STANDBY_THREAD_NAME]
+    assert not [each for each in threading.enumerate() if each.name == standby.STANDBY_THREAD_NAME]
 
 
 @pytest.mark.deep
@@ -98,7 +98,7 @@ def test_a_closed_client_stays_closed_on_the_background_thread(client, cluster):
 
 
 def test_a_write_that_blocks_the_loop_for_too_long_continues_even_if_the_client_is_closed(client, cluster, monkeypatch):
-    monkeypatch.setattr(loop_thread, "STALL_SHARE", 0.0)
+    monkeypatch.setattr(standby, "STALL_SHARE", 0.0)
     cluster.hold(cluster.nodes[0], b"late")
     with pytest.raises(errors.OutcomeUnknown, match="continues in the background"):
         on_loop_thread(lambda: client.put("key", "late"))
@@ -113,23 +113,23 @@ def test_a_write_that_blocks_the_loop_for_too_long_continues_even_if_the_client_
 def test_a_finalizer_leaves_time_to_renew_a_lock():
     with Client("a1:1", _transport=FakeCluster(1, lease_left_s=3000.0)) as client:
         client.put("key", "")
-        thread = background_thread()
-        assert on_loop_thread(lambda: thread.time_to_spare(9000.0)) > 8000.0
+        budget = background_thread().stall_budget
+        assert on_loop_thread(lambda: budget.time_to_spare(9000.0)) > 8000.0
         with client.lock("door", timeout=3000):
-            assert 1000.0 < on_loop_thread(lambda: thread.time_to_spare(9000.0)) < 2000.0
+            assert 1000.0 < on_loop_thread(lambda: budget.time_to_spare(9000.0)) < 2000.0
 
 
 @pytest.mark.parametrize("delays_a_call", [False, True])
 def test_a_series_of_finalizers_is_limited_only_if_it_delays_another_call(client, delays_a_call):
-    thread = background_thread()
+    budget = background_thread().stall_budget
     in_flight = link_of(client)._in_flight
 
     def finalize():
         in_flight.update([object()] * delays_a_call)
-        thread._blocked_since = thread._clock.now() - 1000.0
-        thread.record_progress()
+        budget._blocked_since = budget._clock.now() - 1000.0
+        budget.record_progress()
         in_flight.clear()
-        return thread.time_to_spare(1000.0)
+        return budget.time_to_spare(1000.0)
 
     assert (on_loop_thread(finalize) == 0.0) == delays_a_call
 
@@ -238,7 +238,7 @@ def interrupting(line, outer, handler):
     lines, ran = itertools.count(), []
 
     def trace(frame, event, _):
-        if frame.f_globals is not vars(loop_thread):
+        if frame.f_globals.get("__package__") != "ostraka._blocking.loop":
             return None
         if event == "line" and next(lines) == line:
             ran.append(handler())

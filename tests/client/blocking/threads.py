@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from ostraka._blocking.loop_thread import THREAD_NAME
+from ostraka._blocking.loop.thread import THREAD_NAME
 from tests.repo.sources import ROOT
 from tests.rigs.transport.grpc_servers import ServedCluster
 

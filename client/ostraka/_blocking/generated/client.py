@@ -15,7 +15,7 @@ from ostraka import aio
 from ostraka._aio.cache.saved import Track
 from ostraka._aio.methods.admin import Progress
 from ostraka._blocking.locks import Election, Lease, Lock, in_a_thread
-from ostraka._blocking.loop_thread import Portal
+from ostraka._blocking.loop.portal import Portal
 from ostraka._blocking.node_changes import ChangeWaiter
 from ostraka._blocking.queue import Queue
 from ostraka._blocking.recipes import Barrier, ReadWriteLock, Registration, Semaphore

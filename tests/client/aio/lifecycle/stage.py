@@ -19,7 +19,8 @@ from unittest.mock import patch
 import ostraka
 from ostraka import aio
 from ostraka._aio.cache import fallback
-from ostraka._blocking import loop_thread
+from ostraka._blocking.loop import thread as loop_thread
+from ostraka._blocking.loop.link import LoopLink
 from ostraka._protocol.tokens import Secret
 from ostraka._transport.credentials import TokenSource, WithToken
 from ostraka._transport.identity import IDENTIFY_TIMEOUT_S
@@ -326,7 +327,7 @@ class ThreadsStage(Stage):
         self._patches = [
             self._recording,
             patch.object(loop_thread, "BootClockLoop", self._new_loop),
-            patch.object(loop_thread._LoopLink, "_thread_name", "virtual time"),  # No other client may share the loop.
+            patch.object(LoopLink, "_thread_name", "virtual time"),  # No other client may share the loop.
         ]
         for each in self._patches:
             each.start()

@@ -6,10 +6,12 @@ handshake or one in an application's validator, stays locked in the child, whose
 
 import _thread
 import asyncio
-from collections.abc import Iterable
+import os
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
+from ostraka._blocking.waiting import thread_id
 from ostraka._util import process
 from ostraka._util.clock import BootClock
 
@@ -48,3 +50,34 @@ class ForkPause:
         paused.release()
         if self._ended.acquire(timeout=PAUSE_MAX_S):
             self._ended.release()
+
+
+class _ForkHooks:
+    """Begins a pause before each fork, and ends it in the parent."""
+
+    def __init__(self, other_loops: Callable[[], Iterable[asyncio.AbstractEventLoop]]) -> None:
+        self._other_loops = other_loops
+        self._pauses: dict[int, ForkPause] = {}
+        """For each thread that is forking, its pause of the loop threads."""
+
+    def before_fork(self) -> None:
+        process.check_fork()  # After a fork in C code, the loops of the parent would still be listed.
+        pause = ForkPause()
+        self._pauses[thread_id()] = pause
+        pause.begin(self._other_loops())
+
+    def after_fork_in_parent(self) -> None:
+        pause = self._pauses.pop(thread_id(), None)
+        if pause is not None:
+            pause.end()
+
+    def _restart_in_child(self) -> None:
+        self._pauses = {}
+
+
+def pause_during_forks(other_loops: Callable[[], Iterable[asyncio.AbstractEventLoop]]) -> None:
+    """From now on, pause during each fork the event loops that `other_loops` returns to the forking thread."""
+    if hasattr(os, "register_at_fork"):
+        hooks = _ForkHooks(other_loops)
+        process.restart_after_fork(hooks)
+        os.register_at_fork(before=hooks.before_fork, after_in_parent=hooks.after_fork_in_parent)
