@@ -46,7 +46,7 @@ def members(session: Session) -> None:
     listed = [as_json(member) | _state_json(nodes.get(member.node)) for member in response.members]
     table = Table(MEMBER_COLUMNS, map(_member_row, response.members), breakable=())
     document = {"asked": response.header.node, **as_json(response), "members": listed}
-    del document["restored_from"]  # The request has not asked for it.
+    del document["restored_from"], document["origin"]  # SDKs use these to follow a restore.
     session.print(document, [table, *map(Note, notes(report))])
 
 
