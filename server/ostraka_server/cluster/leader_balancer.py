@@ -7,7 +7,7 @@ A voter is *distant* if it is much farther from a quorum than the nearest voter 
 
 import logging
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Container, Iterator, Mapping
 from math import inf
 from typing import NamedTuple
 
@@ -469,41 +469,41 @@ class LeaderBalancer:
 
     def _choose_offer(self, system: Group) -> _Offer | None:
         """Return the next transfer that balances the leaders or takes one off a node that must leave, or None."""
-        directory = self._roster.directory
         must_leave = self._must_leave
-        if directory.paused and not must_leave:
-            return None
-
-        active = directory.in_state(State.ACTIVE)
+        active = self._roster.directory.in_state(State.ACTIVE)
         willing = [node for node in active if not node.is_drained and not self._why_declined(node)]
         led = self._count_leaders()
-        now = self._clock.now()
 
-        # The oldest leadership goes first, because an operator may have placed a more recent one here.
-        candidates = sorted(self._led_since, key=self._led_since.__getitem__)
-        if must_leave:
-            candidates.append(system)
-
-        for group in candidates:
-            lead = group.replica.leadership
-            if lead is None or not lead.serving:
-                continue
-            if not must_leave and self._why_kept(group, lead):
-                continue
-
+        for group, lead in self._transferable(system, must_leave=must_leave):
             ranks = self._ranking(group).ranks
             targets = [node for node in willing if node.id in ranks and not self._has_diverged(node.id, group.id)]
             if not must_leave:
                 led_max = led[group.leader_node] - LEADER_SURPLUS_MIN
                 targets = [node for node in targets if led[node.name] <= led_max and self._may_balance_to(node, ranks)]
-            if not targets:
-                continue
 
             # The best rank wins, and among equal ranks the node that leads the fewest shards.
             costs = {node.replica_in(group.id): (ranks[node.id], led[node.name]) for node in targets}
-            eligible = [other for other in group.successors() if other in costs]
-            responsive = [other for other in eligible if lead.is_responsive(other, now) and not lead.is_behind(other)]
-            target = min(responsive, key=costs.__getitem__, default=None)
-            if target is not None:
-                return _Offer(group, target)
+            if costs and (ready := self._ready_successors(group, lead, costs)):
+                return _Offer(group, min(ready, key=costs.__getitem__))
         return None
+
+    def _transferable(self, system: Group, *, must_leave: bool) -> Iterator[tuple[Group, Leadership]]:
+        """Yield the groups whose leadership this node may give away now."""
+        if self._roster.directory.paused and not must_leave:
+            return
+
+        # The oldest leadership goes first, because an operator may have placed a more recent one here.
+        groups = sorted(self._led_since, key=self._led_since.__getitem__)
+        if must_leave:
+            groups.append(system)
+
+        for group in groups:
+            lead = group.replica.leadership
+            if lead is not None and lead.serving and (must_leave or not self._why_kept(group, lead)):
+                yield group, lead
+
+    def _ready_successors(self, group: Group, lead: Leadership, among: Container[ReplicaId]) -> list[ReplicaId]:
+        """Return those of the given replicas that could take over a leadership immediately."""
+        now = self._clock.now()
+        eligible = [other for other in group.successors() if other in among]
+        return [other for other in eligible if lead.is_responsive(other, now) and not lead.is_behind(other)]
