@@ -224,8 +224,8 @@ def test_a_replica_that_has_moved_away_discards_its_copy_before_its_store_is_del
         replicas = [host.up.replicas.hosted[FIRST_GROUP] for host in cluster.nodes]
         assert all(each.splits.prepared_child for each in replicas)
         await client.configure_placement(replicas=1, allow_lower=True, wait=False)
-        await cluster.until(lambda: not all(each._factory.size for each in replicas), 30.0)
-        assert not any(each.splits.prepared_child for each in replicas if not each._factory.size)
+        await cluster.until(lambda: not all(each.files.factory.size for each in replicas), 30.0)
+        assert not any(each.splits.prepared_child for each in replicas if not each.files.factory.size)
         await cluster.sleep(split_preparation.KEPT_S + 10.0)
 
     assert copies_used(scenario) == 0

@@ -37,7 +37,9 @@ class Hosted:
     present_bytes: int = 0
     has_room: bool = True
     history_bytes: int = 0
-    load: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(writes_per_s=0, reads_per_s=0))
+    load: SimpleNamespace = field(
+        default_factory=lambda: SimpleNamespace(writes_per_s=0, reads_per_s=0, measure=lambda: None)
+    )
     reclaimer: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(is_done=True, has_foreign_keys=False))
     store: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(rows=0))
     has_own_store: bool = True
@@ -50,8 +52,6 @@ class Hosted:
     def hurry(self) -> None:
         if self.flushes:
             self.node.flush(self.group.id)
-
-    def measure(self) -> None: ...
 
 
 class Preparation:

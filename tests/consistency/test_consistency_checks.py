@@ -428,7 +428,7 @@ def test_the_periodic_comparison_does_not_wake_an_idle_shard():
         await cluster.sleep(5.0)
         steps, before = [], state(cluster.must_lead).rows.compared_at_ms
         for group in cluster.groups(1):
-            group.step = lambda now, step=group.step: steps.append(now) or step(now)
+            group.stepper.step = lambda now, step=group.stepper.step: steps.append(now) or step(now)
         await cluster.until(lambda: state(cluster.must_lead).rows.compared_at_ms > before, 5.0)
         assert steps == []
 

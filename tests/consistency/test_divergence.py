@@ -175,7 +175,7 @@ def test_comparisons_do_not_wake_idle_shards():
         for node in cluster.nodes:
             for number, group in node.up.replicas.groups.items():
                 node.up.replicas.digest_checks[number].verified_slot = 0
-                group.step = lambda now, step=group.step: steps.append(now) or step(now)
+                group.stepper.step = lambda now, step=group.stepper.step: steps.append(now) or step(now)
         await cluster.sleep(DETECTED_WITHIN_S)
         assert all(check.verified_slot for n in cluster.nodes for check in n.up.replicas.digest_checks.values())
         assert steps == []

@@ -78,7 +78,7 @@ def values(cluster: Cluster, group: int = 1) -> list[bytes | None]:
 
 
 def is_copy(host: Host, group: int = 1) -> bool:
-    return host.up.replicas.hosted[group].is_unconfirmed
+    return host.up.replicas.hosted[group].evidence.is_unconfirmed
 
 
 def waits_for(host: Host) -> str:

@@ -31,13 +31,13 @@ class IdleGroups:
         return ()
 
     def _watch(self, group):
-        step = group.step
+        step = group.stepper.step
 
         def noted(now):
             self.stepped.append(group.id)
             return step(now)
 
-        group.step = noted
+        group.stepper.step = noted
 
     def receive(self, sender, *messages):
         """Deliver encoded messages from a node."""

@@ -16,9 +16,9 @@ from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable
 from ostraka_server.paxos import messages as m
 from ostraka_server.shard.checkpoint.catching_up import CatchingUp
-from ostraka_server.shard.group import INBOX_BYTES_MAX, INBOX_FULL
 from ostraka_server.shard.reads.read_index import ReadIndexResponse
 from ostraka_server.shard.snapshots.messages import WantSnapshot
+from ostraka_server.shard.stepper import INBOX_BYTES_MAX, INBOX_FULL
 from ostraka_server.values import EMPTY_STATE, Entry
 from tests.machine.bases import DictBase
 from tests.rigs.clocks import VirtualClock, turns, virtual_time

@@ -154,14 +154,14 @@ async def test_a_node_whose_steps_take_long_waits_longer_for_its_sync(clock, ste
     rig = DriverRig(clock)
     await rig.follow(b"")
     await clock.sleep(LATE_DISK_S_MAX)
-    step = rig.group.step
+    step = rig.group.stepper.step
 
     def step_slowly(now):
         clock._selector.now += step_s
         return step(now)
 
     rig.runner.gate.clear()
-    with patch.object(rig.group, "step", step_slowly):
+    with patch.object(rig.group.stepper, "step", step_slowly):
         await decide(rig, 2)
     await clock.sleep(0.9 * late_s)
     assert not rig.group.applier.is_ahead

@@ -44,9 +44,9 @@ async def test_a_deadline_that_is_set_during_the_sleep_ends_it(clock):
     schedule, group = Schedule(clock), new_group()
     sleeping = asyncio.create_task(schedule.sleep(inf))
     await turns()
-    schedule.set_timer_for(group, group.deadline)
+    schedule.set_timer_for(group, group.stepper.deadline)
     await sleeping
-    assert schedule.start_iteration(clock.now()) == [group] and clock.now() == group.deadline
+    assert schedule.start_iteration(clock.now()) == [group] and clock.now() == group.stepper.deadline
 
 
 @virtual_time
@@ -57,4 +57,4 @@ async def test_an_iteration_visits_only_the_groups_that_are_awake_or_due(clock):
     schedule.wake(groups[1])
     assert schedule.start_iteration(0.0) == groups[1:]
     assert schedule.start_iteration(0.0) == [] and not schedule.has_work
-    assert schedule.start_iteration(groups[0].deadline) == groups
+    assert schedule.start_iteration(groups[0].stepper.deadline) == groups

@@ -125,7 +125,7 @@ class _GatewayRig(Node):
         super().__init__(clock, LIMITS)
         self.data = Script(new_group(members=1, now=lambda: self.data.now, clock=clock))
         self.open_gateway(hosting({0: new_group(members=1, number=0), 1: self.data.group}))
-        self.data.now = self.data.group.deadline
+        self.data.now = self.data.group.stepper.deadline
         self.settle()
         assert self.data.group.replica.serving
 

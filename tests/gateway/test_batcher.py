@@ -169,7 +169,7 @@ async def test_a_full_batch_does_not_wait(clock):
 async def test_a_silent_shard_does_not_delay_other_shards(clock):
     node = SteppedNode(clock)
     node.split(b"m")
-    node.groups[2].submit = lambda call: None
+    node.groups[2].calls.submit = lambda call: None
     kv, began = KvService(node.gateway, clock), clock.now()
     (stuck,) = putting(kv, b"z")
     for _ in range(10):

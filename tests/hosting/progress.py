@@ -15,10 +15,10 @@ def has_caught_up(nodes, node, shards):
 
 def received(hosted):
     """Return the image and slot of a shard's last checkpoint, as if another node had sent it."""
-    slot, digest, copied = take(hosted._factory)
-    image = hosted._factory.receive()
+    slot, digest, copied = take(hosted.files.factory)
+    image = hosted.files.factory.receive()
     image.write(0, copied.read(0, copied.size))
-    assert complete(image, digest, hosted._owner)
+    assert complete(image, digest, hosted.files.owner)
     return image, slot
 
 

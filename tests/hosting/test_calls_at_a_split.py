@@ -55,7 +55,7 @@ def test_serializable_read_is_not_served_by_the_former_owner_of_the_key():
     script = leading(put(b"z"))
     split(script)
     call = RecordedCall(local_get(b"z"))
-    script.group.read_locally(call)
+    script.group.calls.read_locally(call)
     assert (script.rerouted, call.replies) == ([call], [])
 
 
@@ -92,7 +92,7 @@ def test_unfinished_scan_is_rerouted():
     slots = range(script.group.replica.decided_through + 1, script.group.replica.decided_through + 3)
     script.hear(2, Accepted(script.ballot, tuple(slots)))
     call = RecordedCall(Command(range=RangeRequest(key=b"a", range_end=b"\0", sort_target=BY_VALUE)), deadline=1e9)
-    script.group.read_locally(call)
+    script.group.calls.read_locally(call)
     assert not call.replies
     script.turn()
     assert (script.host.splits, script.rerouted, call.replies) == (1, [call], [])

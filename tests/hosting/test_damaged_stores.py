@@ -24,7 +24,7 @@ def damage(node: Host, statement: str, group: int = FIRST_GROUP) -> None:
     """Modify a store with SQL, bypassing the node."""
     hosted = node.up.replicas.hosted[group]
     assert hosted.store._writer.execute(statement).rowcount >= 1
-    node.disk.flushed({group: hosted._factory.serialize()})  # Otherwise a restart would undo the damage.
+    node.disk.flushed({group: hosted.files.factory.serialize()})  # Otherwise a restart would undo the damage.
 
 
 def installed(node: Host, group: int = FIRST_GROUP) -> int:

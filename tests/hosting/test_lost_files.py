@@ -217,8 +217,8 @@ def test_a_loss_during_the_installation_of_a_snapshot_does_not_stop_the_node(nam
             TAMPERINGS[name].do(data)
 
         with monkeypatch.context() as patches:
-            patches.setattr(hosted._installer, "_end_copies", tamper)
-            assert not await hosted._install(image, slot)
+            patches.setattr(hosted.rebuilder.installer, "_end_copies", tamper)
+            assert not await hosted.rebuilder.install(image, slot)
         await clock.sleep(NOTICED_S)
         assert not hosted.group.has_state and hosted.store.state() is None
         await node.kill()

@@ -21,7 +21,7 @@ async def test_no_connection_keeps_the_disk_space_of_the_replaced_store(clock, t
     await lose(node, hosted)
 
     replaced = hosted.store
-    assert await hosted._install(image, slot)
+    assert await hosted.rebuilder.install(image, slot)
     for connection in (replaced._reader, replaced._writer):
         with pytest.raises(sqlite3.ProgrammingError, match="closed"):
             connection.execute("SELECT 1")

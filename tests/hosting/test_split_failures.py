@@ -103,7 +103,7 @@ async def test_child_snapshot_from_before_its_first_flush_is_installed(clock):
     # The image still has the parent's records, which could make the child wait for its own store.
     image, slot = received(node.child)
     await lose(node, node.child)
-    installing = asyncio.create_task(node.child._install(image, slot))
+    installing = asyncio.create_task(node.child.rebuilder.install(image, slot))
     await node.until(installing.done)
     await node.kill()
 
@@ -152,11 +152,11 @@ async def test_inherited_history_does_not_count_as_load_of_the_child(clock):
     node.parent.group.proposer.split(NEW, b"2000")
     await node.until(lambda: NEW in node.replicas.hosted)
     await clock.sleep(0.05)
-    node.child.measure()  # `Splitter.run` does this periodically.
+    node.child.load.measure()  # `Splitter.run` does this periodically.
     storing.set()
     await node.until(lambda: node.child.has_own_store)
     await clock.sleep(2.0)
-    node.child.measure()
+    node.child.load.measure()
     assert node.child.load.writes_per_s < 1
     await node.kill()
 

@@ -31,7 +31,7 @@ async def test_child_installs_its_own_snapshot(clock):
     node = await has_split(clock)
     image, slot = received(node.child)
     await lose(node, node.child)
-    assert await node.child._install(image, slot)
+    assert await node.child.rebuilder.install(image, slot)
     assert node.child.has_own_store and node.child.group.machine.key_range.range == (b"m", b"")
     assert (await node.call(get(b"z"))).get.kv.value == b"1"
     await node.kill()
@@ -45,10 +45,10 @@ async def test_parent_snapshot_from_after_the_split_waits_for_the_store_of_the_c
     parent_snapshot, child_snapshot = received(node.parent), received(node.child)
     await lose(node, node.parent)
     await lose(node, node.child)
-    installing = asyncio.create_task(node.parent._install(*parent_snapshot))
+    installing = asyncio.create_task(node.parent.rebuilder.install(*parent_snapshot))
     await clock.sleep(5.0)
     assert not installing.done() and not node.parent.group.has_state
-    assert await node.child._install(*child_snapshot)
+    assert await node.child.rebuilder.install(*child_snapshot)
     assert await installing
     assert (await node.call(get(b"a"))).get.kv.value == b"1"
     await node.kill()
@@ -62,7 +62,7 @@ async def test_snapshot_from_before_the_split_is_installed_without_waiting(clock
     await node.until(lambda: is_flushed(node.parent))
     image, slot = received(node.parent)
     await lose(node, node.parent)
-    assert await node.parent._install(image, slot)
+    assert await node.parent.rebuilder.install(image, slot)
     await node.until(lambda: node.parent.group.replica.serving)
     await node.split()
     assert (await node.call(get(b"z"))).get.kv.value == b"1"
@@ -83,7 +83,7 @@ async def test_child_whose_copy_found_damage_gets_a_store_from_a_snapshot(clock)
     node.copying.failures = [DamagedStore("group 1", "a page is not what it was")]
     node.copying.gate.set()
     await node.until(lambda: not node.child.group.has_state and not node.child.group.leads)
-    assert await node.child._install(image, slot)
+    assert await node.child.rebuilder.install(image, slot)
     assert node.child.has_own_store, "otherwise no snapshot of its parent could ever be installed"
     await node.kill()
 
@@ -99,7 +99,7 @@ async def test_a_store_is_not_replaced_while_it_is_being_copied_for_another_repl
     await node.until(lambda: node.child.source.creating_s)
 
     await lose(node, node.child)
-    installing = asyncio.create_task(node.child._install(*received(node.child)))
+    installing = asyncio.create_task(node.child.rebuilder.install(*received(node.child)))
     await clock.sleep(1.0)
     assert not installing.done()
     copying.gate.set()
@@ -115,7 +115,7 @@ async def test_a_store_is_not_replaced_while_a_split_estimates_its_size(clock):
     estimating = asyncio.create_task(node.child.splits.estimate_child(b"z"))
 
     await lose(node, node.child)
-    installing = asyncio.create_task(node.child._installer.install(*received(node.child)))
+    installing = asyncio.create_task(node.child.rebuilder.installer.install(*received(node.child)))
     await clock.sleep(1.0)
     assert not installing.done()
     shared.gate.set()

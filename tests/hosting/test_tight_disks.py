@@ -54,7 +54,7 @@ def test_concurrent_snapshots_of_several_shards_do_not_use_the_reserve():
             await client.put(f"k{number % 5} {number}", bytes(10 * KiB))
         await cluster.sleep(8)
         replicas = cluster.nodes[0].up.replicas
-        spare_bytes = max(each._factory.size for each in replicas.hosted.values()) * 3 // 2
+        spare_bytes = max(each.files.factory.size for each in replicas.hosted.values()) * 3 // 2
         goal = {number: group.machine.applied_slot for number, group in replicas.groups.items()}
         for host in cluster.nodes:
             host.disk.free_bytes = replicas.reserve.needed_bytes + spare_bytes

@@ -39,7 +39,7 @@ def delay_s(cluster, command, timeout_s=20.0):
     """Return the delay that the leader would give to a command now."""
     group = leader(cluster)
     call = Call(command.SerializeToString(), command, group._clock.now() + timeout_s, lambda reply: None)
-    return group._waits.delay_s(call)
+    return group.calls.waits.delay_s(call)
 
 
 async def grant(cluster, lease, ttl_s):
@@ -96,7 +96,7 @@ def test_only_a_small_background_renewal_that_resets_the_time_of_existing_leases
 
 async def elect(cluster):
     await cluster.client().transfer_leader(FIRST_GROUP, cluster.followers[0].name)
-    await cluster.until(lambda: cluster.leader is not None and leader(cluster)._waits._lease_clock.is_running, 5.0)
+    await cluster.until(lambda: cluster.leader is not None and leader(cluster).calls.waits._lease_clock.is_running, 5.0)
 
 
 async def split(cluster):
@@ -111,7 +111,7 @@ async def split(cluster):
 
 async def pause_the_lease_clock(cluster):
     group = leader(cluster)
-    group._waits._lease_clock.pause(group._clock.now())
+    group.calls.waits._lease_clock.pause(group._clock.now())
     assert delay_s(cluster, renewal()) == 0
     await submit(cluster, Command(put={"key": b"a"}))  # The leader's next step resumes the clock.
 

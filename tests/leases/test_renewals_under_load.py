@@ -17,7 +17,7 @@ def delay_renewals(cluster, seconds):
     """Make the leader respond to renewals late, as a queue would. Return the list of the renewals that it receives."""
     leader, received = cluster.must_lead, []
     group, clock = leader.up.group, leader.process.clock
-    submit = group.submit
+    submit = group.calls.submit
 
     def submit_later(call):
         if not Command.FromString(call.command).HasField("renew"):
@@ -25,7 +25,7 @@ def delay_renewals(cluster, seconds):
         received.append(call)
         clock.call_at(clock.now() + seconds, lambda: call.is_done or submit(call))
 
-    group.submit = submit_later
+    group.calls.submit = submit_later
     return received
 
 

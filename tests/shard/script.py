@@ -23,8 +23,10 @@ from ostraka_server.paxos.messages import (
     Promise,
 )
 from ostraka_server.shard.budgets import ApplyBudget
-from ostraka_server.shard.group import Group, GroupHost
+from ostraka_server.shard.group import Group
+from ostraka_server.shard.parts import GroupHost, SharedParts
 from ostraka_server.shard.reads.read_index import ReadIndexMessage, ReadIndexRequest, ReadIndexResponse
+from ostraka_server.shard.running_clock import RunningClock
 from ostraka_server.values import EMPTY_STATE, Ballot, Entry, MachineState, ReplicaId
 from tests.machine.bases import DictBase
 from tests.rigs.clocks import ManualClock, StoppedWall
@@ -100,6 +102,16 @@ def new_group(
         durable=durable or Durable(),
         now=created_at,
     )
+    clock = clock or ManualClock(now)
+    shared = SharedParts(
+        clock=clock,
+        wall=StoppedWall(),
+        running_clock=RunningClock(clock),
+        unflushed_max=unflushed_max,
+        step_rows=step_rows,
+        # Only a driver renews a budget. On a real clock, the group would use it up, and stop applying entries.
+        apply_budget=apply_budget or ApplyBudget(lambda: 0.0),
+    )
     return Group(
         group=number,
         shard=number,
@@ -108,13 +120,8 @@ def new_group(
         machine=Machine(base or DictBase(), state, group=number),
         replies=replies,
         host=host or RecordingHost(),
-        clock=clock or ManualClock(now),
-        # Only a driver renews a budget. On a real clock, the group would use it up, and stop applying entries.
-        apply_budget=apply_budget or ApplyBudget(lambda: 0.0),
+        shared=shared,
         first_nonce=FIRST_NONCE,
-        wall=StoppedWall(),
-        unflushed_max=unflushed_max,
-        step_rows=step_rows,
         base=base_slot,
     )
 
@@ -139,14 +146,14 @@ class Script:
 
     def turn(self) -> Ready:
         """Run one iteration. The replica receives its own votes in the next one."""
-        ready = self.group.step(self.now)
+        ready = self.group.stepper.step(self.now)
         for send in (*ready.before_sync, *ready.after_sync):
             if send.to == 1:
-                self.group.receive(1, send.message)
+                self.group.stepper.receive(1, send.message)
             else:
                 self.sent.append(send.message)
-        self.group.finish(ready)
-        self.group.step_scans()
+        self.group.stepper.finish(ready)
+        self.group.calls.step_scans()
         return ready
 
     def expire(self, now: float) -> None:
@@ -155,7 +162,7 @@ class Script:
 
     def hear(self, sender: int, message: Message) -> None:
         """Queue a message from another replica for the next iteration."""
-        self.group.receive(sender, message)
+        self.group.stepper.receive(sender, message)
 
     def elect(self, *accepted: Entry) -> None:
         """Elect the replica. The others promise, reporting the `accepted` entries, before its own promise counts."""
@@ -208,7 +215,7 @@ class Script:
         to, message = self.read_index_sent[-1]
         assert to == 2
         assert isinstance(message, ReadIndexRequest)
-        self.group.receive_read_index(2, ReadIndexResponse(message.ballot, message.nonce, slot))
+        self.group.stepper.receive_read_index(2, ReadIndexResponse(message.ballot, message.nonce, slot))
 
     def led_by_2(self, *payloads: bytes) -> None:
         """Make replica 2 the leader, and decide these payloads in the next undecided slots."""

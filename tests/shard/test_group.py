@@ -8,7 +8,7 @@ from ostraka_server.paxos import Durable
 from ostraka_server.paxos.messages import Accepted, Heartbeat, Nack
 from ostraka_server.shard import applier, budgets
 from ostraka_server.shard.budgets import APPLY_MS_MAX, ApplyBudget
-from ostraka_server.shard.group import INBOX_BYTES_MAX, INBOX_FULL, MESSAGE_BYTES
+from ostraka_server.shard.stepper import INBOX_BYTES_MAX, INBOX_FULL, MESSAGE_BYTES
 from ostraka_server.values import EMPTY_STATE, Ballot, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.bases import DictBase, flush
@@ -263,7 +263,7 @@ def test_a_read_sees_what_was_decided_before_it() -> None:
 def test_a_local_read_needs_no_leader() -> None:
     group = new_group()
     call = RecordedCall(local_get())
-    group.read_locally(call)
+    group.calls.read_locally(call)
     assert call.reply.HasField("get")
 
 
@@ -346,13 +346,13 @@ def test_an_iteration_is_requested_when_the_next_entry_is_only_in_the_log(monkey
 def test_small_messages_fill_the_inbox_but_own_votes_always_fit() -> None:
     group, heartbeat = new_group(), Heartbeat(Ballot(1, 1, 2), 1, 0)
     for _ in range(INBOX_BYTES_MAX // MESSAGE_BYTES):
-        group.receive(2, heartbeat)
-    group.receive(1, Accepted(heartbeat.ballot, (1,)))
+        group.stepper.receive(2, heartbeat)
+    group.stepper.receive(1, Accepted(heartbeat.ballot, (1,)))
     assert not group.replica.ignored
-    group.receive(2, heartbeat)
+    group.stepper.receive(2, heartbeat)
     assert group.replica.ignored == {INBOX_FULL: 1}
-    group.step(0.0)
-    group.receive(2, heartbeat)
+    group.stepper.step(0.0)
+    group.stepper.receive(2, heartbeat)
     assert group.replica.ignored[INBOX_FULL] == 1
 
 
@@ -387,7 +387,7 @@ def test_step_down_without_any_message_counts_as_a_change() -> None:
     group = script.group
     group.decline_leadership()  # It would otherwise request a pre-vote.
     script.now += 10 * group.replica.config.election_timeout_s
-    ready = group.step(script.now)
+    ready = group.stepper.step(script.now)
     assert not ready
     assert not group.leads
     assert group.has_changed

@@ -9,7 +9,7 @@ from ostraka.txn import Put, exists
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server import config
 from ostraka_server.disk.store import Store
-from ostraka_server.hosting import delete_space, hosted_group
+from ostraka_server.hosting import delete_space, replica_store
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import of_key
 from ostraka_server.machine.mvcc import deleting
@@ -336,7 +336,7 @@ def test_many_leased_keys_are_loaded_outside_the_event_loop_after_a_split_a_snap
         return records(store, as_writer=as_writer, without=without)
 
     loads, records = [], Store.records
-    monkeypatch.setattr(hosted_group, "LOOP_RECORDS_MAX", 20)
+    monkeypatch.setattr(replica_store, "LOOP_RECORDS_MAX", 20)
     monkeypatch.setattr(Store, "records", recorded)
     run(scenario)
 

@@ -98,7 +98,7 @@ async def test_handing_over_tries_the_others_in_turn(clock: VirtualClock) -> Non
 async def test_hand_over_is_a_no_op_for_a_follower_or_a_sole_replica(clock: VirtualClock) -> None:
     await hand_over(Script().group, clock)
     alone = Script(new_group(members=1))
-    alone.now = alone.group.deadline
+    alone.now = alone.group.stepper.deadline
     for _ in range(4):
         alone.turn()
     assert alone.group.leads

@@ -192,7 +192,7 @@ class Splitter:
         self._led = {}
         for number, hosted in self._hosted.items():
             group = hosted.group
-            hosted.measure()
+            hosted.load.measure()
             if number == SYSTEM_GROUP or not group.replica.serving or not group.has_state:
                 group.requests.stop()
                 continue

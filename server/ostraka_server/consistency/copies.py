@@ -20,7 +20,7 @@ LEARNER_RETRY = Backoff(0.1, 2.0)
 
 def needs_confirmation(hosted: HostedGroup) -> bool:
     """Return whether a replica is an unconfirmed copy whose rows can be compared now."""
-    return hosted.has_own_store and hosted.is_unconfirmed
+    return hosted.has_own_store and hosted.evidence.is_unconfirmed
 
 
 class Confirmer:
@@ -61,4 +61,4 @@ class Confirmer:
             elif result.more:
                 await self._clock.sleep(result.cost / self._settings.keys_per_s)
         if walk.is_complete:
-            await hosted.confirm(store)
+            await hosted.evidence.confirm(store)

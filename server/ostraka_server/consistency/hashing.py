@@ -90,7 +90,7 @@ class RangeHasher:
             slot=machine.applied_slot,
             replica=group.replica.id,
             epoch=FIRST_EPOCH if machine.configuration is None else machine.configuration.epoch,
-            unconfirmed_copy=hosted.is_unconfirmed,
+            unconfirmed_copy=hosted.evidence.is_unconfirmed,
             by_checksums=request.by_checksums,
             by_sums=request.by_sums,
         )

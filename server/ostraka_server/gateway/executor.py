@@ -71,8 +71,8 @@ class LocalExecutor:
         if group is None:
             return False
         is_replica_read = call.spec.any_replica and group.accepts_reads and group.machine.level >= call.spec.level
-        if is_replica_read and call.is_local_read and group.can_read_locally(call):
-            group.read_stale(call)
+        if is_replica_read and call.is_local_read and group.calls.can_read_locally(call):
+            group.calls.read_stale(call)
             return True
 
         can_serve = group.leads or (is_replica_read and reaches_leader and group.follows_closely)

@@ -107,7 +107,7 @@ class ChildShards:
     async def _start_from(self, parent: HostedGroup, child: HostedGroup, leases: Leases | None) -> None:
         """Let the child serve from the parent's frozen store, and then give it a copy of its own."""
         try:
-            machine = await child.load_machine(parent.store, leases)
+            machine = await child.files.load_machine(parent.store, leases)
             if child.group.is_closed:
                 return
             child.splits.borrow_store(parent.splits, machine)

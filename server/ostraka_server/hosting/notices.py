@@ -38,7 +38,7 @@ def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, lea
         learners=learners,
         diverged=hosted.check.is_outvoted,
         repair=hosted.check.repair,
-        evidence=Notice.UNCONFIRMED_COPY if hosted.is_unconfirmed else Notice.WITNESS,
+        evidence=Notice.UNCONFIRMED_COPY if hosted.evidence.is_unconfirmed else Notice.WITNESS,
         creating_snapshot_s=int(hosted.source.creating_s),
         compared_keys=hosted.check.rows.compared_keys,
         held_revision=hosted.compactor.held_revision(),

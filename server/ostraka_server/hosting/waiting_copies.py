@@ -166,8 +166,8 @@ class WaitingCopies:
 
         snapshots = []
         for number, hosted in self._hosted.items():
-            hosted.note_declined(declined.get(number, {}))
-            if hosted.declined_by and hosted.group.leads and hosted.has_own_store:
+            hosted.offers.note_declined(declined.get(number, {}))
+            if hosted.offers.declined_by and hosted.group.leads and hosted.has_own_store:
                 snapshots.append(_size_of_snapshot(hosted))
         self._snapshots = snapshots
 

@@ -143,7 +143,7 @@ class Rebuild:
         hosted = self._replicas.hosted[planned.shard]
         slot = max(planned.after_slot, hosted.group.applier.base)  # Opening a tombstone can truncate it further.
 
-        await hosted.install_image(self._empty_image(slot), slot)
+        await hosted.rebuilder.install_image(self._empty_image(slot), slot)
 
     def _empty_image(self, slot: int) -> bytes:
         """Build a store in memory that has applied `slot`, and has the planned key range but no keys."""

@@ -87,7 +87,7 @@ class SteppedNode(Node):
         due = group.proposer.writes.due  # Skip the batching delay.
         script.now = self.clock.now() if due == inf else max(self.clock.now(), due)
 
-        had_work = bool(script.turn()) or group.step_scans()
+        had_work = bool(script.turn()) or group.calls.step_scans()
         if group.applier.is_paused_at_split:
             self._start_child(group)
         return had_work
@@ -124,7 +124,7 @@ class SteppedNode(Node):
         )
         self._bases[number] = base
         # The group is stepped only on demand. Its clock for leases must not take the time in between for an outage.
-        group._waits._lease_clock._has_leases = lambda: False
+        group.calls.waits._lease_clock._has_leases = lambda: False
 
         script = self._scripts[number] = Script(group)
         script.now = self.clock.now()
@@ -221,14 +221,14 @@ class Cluster:
 
     def _step(self, node: str, group: Group) -> bool:
         """Step a node's group once, and return whether it had any work."""
-        ready = group.step(self.clock.now())
+        ready = group.stepper.step(self.clock.now())
         for send in (*ready.before_sync, *ready.after_sync):
             to = group.names[send.to]
             is_connected = node not in self.cut_off and to not in self.cut_off
             if to == node or is_connected:
-                self.nodes[to][group.id].receive(group.replica.id, send.message)
-        group.finish(ready)
-        return group.step_scans() or bool(ready)
+                self.nodes[to][group.id].stepper.receive(group.replica.id, send.message)
+        group.stepper.finish(ready)
+        return group.calls.step_scans() or bool(ready)
 
     def elapse(self, seconds: float) -> None:
         """Advance the time in steps of one heartbeat interval."""

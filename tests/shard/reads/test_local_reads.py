@@ -42,7 +42,7 @@ def sorted_range(key: bytes = b"k", **fields: Any) -> Command:
 
 def start_read(script: Script, command: Command | None = None, deadline: float = 1e9) -> RecordedCall:
     call = RecordedCall(command or sorted_range(without_count=True, limit=5), deadline)
-    script.group.read_locally(call)
+    script.group.calls.read_locally(call)
     return call
 
 
@@ -128,7 +128,7 @@ def test_cancelled_scan_does_no_further_work() -> None:
     script.turn()
     assert script.group.pending_reads == 1
     call.respond(errors.cancelled())
-    assert not script.group.step_scans()
+    assert not script.group.calls.step_scans()
     assert script.group.pending_reads == 0
 
 
@@ -163,7 +163,7 @@ def test_number_of_scans_that_hold_rows_is_bounded() -> None:
     calls = [start_read(script) for _ in range(3 * PAGES_MAX)]
     while not all(call.replies for call in calls):
         script.turn()
-        reads = script.group._local
+        reads = script.group.calls._local
         scans = [scan for queue in (reads._new, reads._running, reads._waiting) for _, scan in queue.items()]
         assert sum(not scan.may_block for scan in scans) <= PAGES_MAX
 
@@ -243,7 +243,7 @@ async def test_event_loop_runs_between_two_steps_of_a_scan(clock: VirtualClock) 
             rig.runner.gate.clear()
             await rig.follow(b"")
         call = RecordedCall(sorted_range(), 1e9)
-        rig.group.read_locally(call)
+        rig.group.calls.read_locally(call)
         passed = 0
         while not call.replies:
             passed += 1

@@ -57,7 +57,7 @@ def test_entry_is_applied_if_the_read_index_marks_it_as_decided(decided: bool) -
     script.turn()
     call = RecordedCall(get())
     script.group.submit(call)
-    script.group.receive_read_index(2, ReadIndexResponse(script.ballot, FIRST_NONCE, 2, decided=decided))
+    script.group.stepper.receive_read_index(2, ReadIndexResponse(script.ballot, FIRST_NONCE, 2, decided=decided))
     script.turn()
     assert bool(call.replies) == decided
     if decided:
@@ -69,7 +69,7 @@ def test_entry_that_arrives_just_before_the_read_index_is_also_applied() -> None
     script, call = following(), RecordedCall(get())
     script.group.submit(call)
     script.hear(2, Accept(script.ballot, (Entry(2, script.ballot, entry_of(put(b"k", b"new"))),), 1))
-    script.group.receive_read_index(2, ReadIndexResponse(script.ballot, FIRST_NONCE, 2, decided=True))
+    script.group.stepper.receive_read_index(2, ReadIndexResponse(script.ballot, FIRST_NONCE, 2, decided=True))
     script.turn()
     assert call.reply.get.kv.value == b"new"
 
@@ -93,10 +93,10 @@ def test_lost_request_is_repeated_with_a_new_nonce() -> None:
     call = submitted(script, RecordedCall(bounded_get(100)))
     lost = script.read_index_sent[-1][1]
     script.now = script.group.read_index.deadline
-    assert script.group.deadline <= script.now, "the driver must step the group in time"
+    assert script.group.stepper.deadline <= script.now, "the driver must step the group in time"
     script.turn()
     assert nonces(script) == [FIRST_NONCE, FIRST_NONCE + 1]
-    script.group.receive_read_index(2, ReadIndexResponse(lost.ballot, lost.nonce, 1))
+    script.group.stepper.receive_read_index(2, ReadIndexResponse(lost.ballot, lost.nonce, 1))
     assert not call.replies, "a late response to the lost request is ignored"
     script.return_read_index(1)
     assert call.replies
@@ -105,7 +105,7 @@ def test_lost_request_is_repeated_with_a_new_nonce() -> None:
 def test_read_index_of_another_epoch_is_ignored() -> None:
     script = following()
     call = submitted(script, RecordedCall(bounded_get(100)))
-    script.group.receive_read_index(2, ReadIndexResponse(Ballot(2, 1, 2), FIRST_NONCE, 1))
+    script.group.stepper.receive_read_index(2, ReadIndexResponse(Ballot(2, 1, 2), FIRST_NONCE, 1))
     assert not call.replies
 
 
@@ -180,10 +180,10 @@ def test_staleness_counts_from_when_the_request_was_sent() -> None:
     script.now = 0.2
     script.return_read_index(1)
     script.now = 0.3
-    assert not script.group.can_read_locally(RecordedCall(bounded_get(299)))
+    assert not script.group.calls.can_read_locally(RecordedCall(bounded_get(299)))
     call = RecordedCall(bounded_get(300))
-    assert script.group.can_read_locally(call)
-    script.group.read_locally(call)
+    assert script.group.calls.can_read_locally(call)
+    script.group.calls.read_locally(call)
     assert call.reply.get.staleness_ms == 300
 
 
@@ -191,12 +191,12 @@ def test_unapplied_read_index_does_not_prove_freshness() -> None:
     script = following()
     submitted(script, RecordedCall(bounded_get(0)))
     script.return_read_index(2)
-    assert not script.group.can_read_locally(RecordedCall(bounded_get(10_000)))
+    assert not script.group.calls.can_read_locally(RecordedCall(bounded_get(10_000)))
 
 
 def test_heartbeat_alone_does_not_prove_freshness() -> None:
     script = following()
-    assert not script.group.can_read_locally(RecordedCall(bounded_get(10_000)))
+    assert not script.group.calls.can_read_locally(RecordedCall(bounded_get(10_000)))
 
 
 def test_reported_staleness_is_measured_at_the_reply_and_rounded_up() -> None:
@@ -209,13 +209,13 @@ def test_reported_staleness_is_measured_at_the_reply_and_rounded_up() -> None:
 
 def test_a_leader_is_as_fresh_as_its_last_confirmed_round() -> None:
     script = leading()
-    assert not script.group.can_read_locally(RecordedCall(bounded_get(10_000)))
+    assert not script.group.calls.can_read_locally(RecordedCall(bounded_get(10_000)))
     began = script.now
     submitted(script, RecordedCall(get()))
     script.now = began + 0.1
     script.acknowledge()
-    assert script.group.can_read_locally(RecordedCall(bounded_get(101)))
-    assert not script.group.can_read_locally(RecordedCall(bounded_get(99)))
+    assert script.group.calls.can_read_locally(RecordedCall(bounded_get(101)))
+    assert not script.group.calls.can_read_locally(RecordedCall(bounded_get(99)))
 
 
 def test_replica_is_fresh_only_from_the_slot_of_its_read_index_on() -> None:
@@ -240,9 +240,9 @@ def test_future_minimum_revision_is_rejected(strength: Strength.ValueType) -> No
 
 def test_read_waits_for_the_clients_own_write() -> None:
     script = following()
-    assert script.group.can_read_locally(RecordedCall(get_since(2)))
+    assert script.group.calls.can_read_locally(RecordedCall(get_since(2)))
     late = RecordedCall(get_since(3))
-    assert not script.group.can_read_locally(late)
+    assert not script.group.calls.can_read_locally(late)
     submitted(script, late)
     script.return_read_index(2)
     script.led_by_2(entry_of(put(b"k", b"own")))
@@ -254,7 +254,7 @@ def test_read_waits_for_the_clients_own_write() -> None:
 
 def test_leader_responds_immediately_if_it_forms_a_quorum_with_the_requester() -> None:
     script = leading()
-    script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
+    script.group.stepper.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
     assert script.read_index_sent == [(3, ReadIndexResponse(script.ballot, 33, 1, decided=True))]
 
 
@@ -262,7 +262,7 @@ def test_leader_responds_immediately_if_it_forms_a_quorum_with_the_requester() -
 def test_request_with_another_ballot_does_not_confirm_leadership(rounds: int) -> None:
     script = leading()
     ballot = Ballot(1, script.ballot.round + rounds, 2)
-    script.group.receive_read_index(3, ReadIndexRequest(ballot, 33))
+    script.group.stepper.receive_read_index(3, ReadIndexRequest(ballot, 33))
     script.turn()
     assert script.read_index_sent == []
     script.acknowledge()
@@ -273,7 +273,7 @@ def test_larger_group_responds_only_after_a_later_heartbeat_round() -> None:
     script = Script(new_group(members=5))
     script.lead(followers=(2, 3))
     submitted(script, RecordedCall(get()))
-    script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
+    script.group.stepper.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
     script.turn()
     script.acknowledge((2, 4))
     assert script.read_index_sent == [], "the round began before the request"
@@ -284,7 +284,7 @@ def test_larger_group_responds_only_after_a_later_heartbeat_round() -> None:
 def test_leader_does_not_respond_before_its_barrier_is_decided() -> None:
     script = Script()
     script.elect()
-    script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
+    script.group.stepper.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
     script.turn()
     assert script.read_index_sent == []
     script.accept()
@@ -294,7 +294,7 @@ def test_leader_does_not_respond_before_its_barrier_is_decided() -> None:
 
 def test_follower_ignores_requests_for_a_read_index() -> None:
     script = following()
-    script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
+    script.group.stepper.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
     script.turn()
     script.lead()
     script.turn()
@@ -304,7 +304,7 @@ def test_follower_ignores_requests_for_a_read_index() -> None:
 
 def test_deposed_leader_does_not_respond() -> None:
     script = leading()
-    script.group.receive_read_index(3, ReadIndexRequest(Ballot(1, 0, 2), 33))
+    script.group.stepper.receive_read_index(3, ReadIndexRequest(Ballot(1, 0, 2), 33))
     script.turn()
     script.deposed()
     assert script.read_index_sent == []

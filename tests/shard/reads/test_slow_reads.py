@@ -81,11 +81,11 @@ def test_a_read_leaves_a_node_that_hears_no_leader_before_another_can_be_elected
 def test_a_read_without_a_read_index_gives_up_after_an_election_timeout() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().put("k", "")
-        cluster.must_lead.up.replicas.groups[FIRST_GROUP].receive_read_index = lambda sender, message: None
+        cluster.must_lead.up.replicas.groups[FIRST_GROUP].stepper.receive_read_index = lambda sender, message: None
 
         reply, took_s = await read_at(cluster, cluster.followers[0], get())
         assert (reply.error.detail.reason, took_s) == (NO_LEADER, pytest.approx(ELECTION_TIMEOUT_S, abs=MARGIN_S))
-        del cluster.must_lead.up.replicas.groups[FIRST_GROUP].receive_read_index
+        del cluster.must_lead.up.replicas.groups[FIRST_GROUP].stepper.receive_read_index
 
     run(scenario, paxos=SLOW_PAXOS)
 

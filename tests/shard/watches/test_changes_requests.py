@@ -129,9 +129,9 @@ def test_a_snapshot_reports_no_progress_over_the_changes_that_it_skips() -> None
     machine.apply(10, entry(put(b"k000", b"skipped"), level=HIGHEST))
     script.group.install(machine, script.now)
     assert (keys_of(waiting), waiting.reply.changes.through) == ([], REVISION)
-    script.group.read_locally(again := RecordedCall(command(), 1e9))
+    script.group.calls.read_locally(again := RecordedCall(command(), 1e9))
     for _ in range(KEYS):
-        script.group.step_scans()
+        script.group.calls.step_scans()
     assert keys_of(again) == [b"k000"]
 
 
@@ -140,15 +140,15 @@ def test_a_snapshot_that_skips_a_split_reroutes_the_replays() -> None:
     replay, machine = request(script, b"k200", after=1), snapshot(9)
     assert machine.key_range.split(9, 2, b"k100", REVISION)
     script.group.install(machine, script.now)
-    script.group.step_scans()
+    script.group.calls.step_scans()
     assert (replay.replies, script.rerouted) == ([], [replay])
 
 
 def test_one_step_serves_a_limited_number_of_replays_even_if_they_read_no_row() -> None:
     script = leader(step_rows=10 * REPLAY_COST_ROWS)
     calls = [request(script, b"absent%d" % number, b"", after=1) for number in range(50)]
-    script.group.step_scans()
+    script.group.calls.step_scans()
     assert 0 < sum(len(call.replies) for call in calls) <= 12
-    while script.group.step_scans():
+    while script.group.calls.step_scans():
         pass
     assert {call.reply.changes.through for call in calls} == {REVISION}

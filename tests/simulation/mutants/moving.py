@@ -10,8 +10,9 @@ from ostraka_server.cluster import placer
 from ostraka_server.epochs import Configuration
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.hosting.child_shards import ChildShards
-from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
+from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.mover import DecidedSlots, Mover
+from ostraka_server.hosting.node_parts import Descriptor, NodeParts
 from ostraka_server.hosting.reconciler import Reconciler
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.peers.admission.standing import Standing
@@ -95,7 +96,7 @@ def late_split_resets_child() -> Patches:
     async def start(self: ChildShards, parent: HostedGroup) -> None:
         child = await self._host(parent.group.machine.key_range.children[-1])
         if child is not None and child.has_own_store:
-            child.splits.borrow_store(parent.splits, await child.load_machine(parent.store))
+            child.splits.borrow_store(parent.splits, await child.files.load_machine(parent.store))
         await original(self, parent)
 
     return [patch.object(ChildShards, "start", start)]

@@ -19,6 +19,7 @@ from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine
 from ostraka_server.peers.admission.member_levels import SupportedLevel
 from ostraka_server.shard.group import Group
+from ostraka_server.shard.group_calls import GroupCalls
 from ostraka_server.shard.snapshots.installer import Installer
 from ostraka_server.values import NO_BALLOT
 from tests.simulation.mutants.mutant import WAKES_AT, Patches, decided_through, method
@@ -39,15 +40,15 @@ def forgets_a_flush() -> Patches:
 
 def reads_without_read_index() -> Patches:
     """A replica serves linearizable reads from its local state, without a read index."""
-    original = Group.submit
+    original = GroupCalls.submit
 
-    def submit(self: Group, call: Call) -> None:
-        if call.is_read and self.has_state:
+    def submit(self: GroupCalls, call: Call) -> None:
+        if call.is_read and self._applier.has_state:
             self.read_locally(call)
         else:
             original(self, call)
 
-    return [method(Group, "submit", submit, lambda group: decided_through(group.replica) + EARLIER)]
+    return [method(GroupCalls, "submit", submit, lambda calls: decided_through(calls._replica) + EARLIER)]
 
 
 def old_directories_accepted() -> Patches:

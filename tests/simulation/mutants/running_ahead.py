@@ -12,6 +12,7 @@ from ostraka_server.paxos import Ready, Replica
 from ostraka_server.paxos.messages import Accept, Accepted, Heartbeat, Send
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.group import Group
+from ostraka_server.shard.running_ahead import AheadStepper
 from ostraka_server.wire.membership_pb2 import Notice
 from tests.simulation.mutants.mutant import Patches
 
@@ -60,11 +61,11 @@ def store_runs_ahead() -> Patches:
 def seal_applied_ahead() -> Patches:
     """A replica applies a seal that its log lacks."""
 
-    def finish_ahead(self: Group, ready: Ready) -> None:
-        self.applier.on_sync_late(ready.first_written_slot())
-        self._finish(ready, ready.decided)
+    def finish(self: AheadStepper, ready: Ready) -> None:
+        self._applier.on_sync_late(ready.first_written_slot())
+        self._stepper.conclude(ready, ready.decided)
 
-    return [patch.object(Group, "finish_ahead", finish_ahead)]
+    return [patch.object(AheadStepper, "finish", finish)]
 
 
 def seal_proposed_ahead() -> Patches:

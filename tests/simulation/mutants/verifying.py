@@ -4,6 +4,8 @@ from unittest.mock import patch
 
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.group import Group
+from ostraka_server.shard.stepper import Stepper
+from ostraka_server.shard.store_state import StoreState
 from tests.simulation.mutants.mutant import Patches
 
 
@@ -20,14 +22,14 @@ def applies() -> Patches:
 
 def leads() -> Patches:
     """An unverified replica campaigns like one that is current."""
-    original = Group._process_inbox
+    original = Stepper._process_inbox
 
-    def process_inbox(self: Group, now: float) -> None:
-        self.replica.may_lead |= self.is_verifying
+    def process_inbox(self: Stepper, now: float) -> None:
+        self._replica.may_lead |= self._applier.store_state is StoreState.VERIFYING
         original(self, now)
 
     return [
-        patch.object(Group, "_process_inbox", process_inbox),
+        patch.object(Stepper, "_process_inbox", process_inbox),
         patch.object(Replica, "resign", lambda self, now: None),
         patch.object(Replica, "_is_behind", lambda self, now: False),
     ]

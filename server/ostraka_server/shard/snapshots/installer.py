@@ -83,6 +83,20 @@ class Installer:
         else:
             self._group.install(await self._load_machine(self._store), self._clock.now())
 
+    async def replace_damaged(self) -> None:
+        """Set aside a store that has failed its verification, and open an empty one."""
+        async with self._flusher.idle():
+            self._store.close_reader()
+            await self._runner.run(self._set_aside)
+            try:
+                self._open(self._factory)
+            except FileLost:  # A copy replaces this store before anything is written to it.
+                self._open(MemoryFactory(name=self._factory.name))
+
+    def _set_aside(self) -> None:
+        self._store.close_writer()
+        self._factory.set_aside()
+
     async def _switch_to(self, image: Image, kept_suffix: str = "") -> None:
         """Replace the store with the image, and open it. After FileLost, an empty store in memory has its place."""
         self._store.close_reader()

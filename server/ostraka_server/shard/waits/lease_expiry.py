@@ -98,7 +98,7 @@ class LeaseExpiry:
     def lead(self, now: float) -> None:
         """Advance the clock for leases, and evict the lock waiters that have stopped polling.
 
-        A leader calls this in `Group.step` while `duty` is announced, unless it has decided entries left to apply.
+        A leader calls this in `Stepper.step` while `duty` is announced, unless it has decided entries left to apply.
         """
         replica = self._replica
         machine = self._applier.machine

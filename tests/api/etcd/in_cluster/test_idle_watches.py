@@ -10,7 +10,7 @@ import pytest
 from ostraka.txn import Put
 from ostraka_server.config import Placement
 from ostraka_server.machine.mvcc import deleting
-from ostraka_server.shard.group import Group
+from ostraka_server.shard.group_calls import GroupCalls
 from ostraka_server.shard.watches.buffer import ChangeBuffers
 from tests.simulation.stack.checkers.lineages import Keys
 from tests.simulation.stack.checkers.watches import Watched
@@ -69,8 +69,10 @@ def test_a_cleanup_cancels_only_the_watch_of_a_deleted_key(monkeypatch, cause, s
 def delayed_requests(cluster: Cluster) -> Iterator[None]:
     """Hold back the new requests for changes at all replicas until the end of the context."""
     held = []
-    with patch.object(Group, "_serve_changes", lambda group, call: held.append((group, call))):
+    with patch.object(GroupCalls, "_serve_changes", lambda calls, call: held.append((calls, call))):
         yield
-    for group, call in held:
-        host = next(host for host in cluster.nodes if group in host.up.replicas.groups.values())
-        host.process.call(group._serve_changes, call)
+    for calls, call in held:
+        host = next(
+            host for host in cluster.nodes if any(each.calls is calls for each in host.up.replicas.groups.values())
+        )
+        host.process.call(calls._serve_changes, call)

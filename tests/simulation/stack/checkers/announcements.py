@@ -16,7 +16,7 @@ from tests.simulation.violation import Violation
 
 def check_announced(node: str, group: Group) -> None:
     """Check that the duties which a group's steps leave out have neither work nor a deadline."""
-    for duty in group.agenda.duties:
+    for duty in group.calls.agenda.duties:
         if duty.is_announced:
             continue
         if duty.has_work():
@@ -38,7 +38,7 @@ def _checking_due(select: Callable[[float], list[Group]], node: str, schedule: S
     for group in groups:
         if group not in awake:
             check_announced(node, group)
-            if (deadline := group.deadline) < (known := schedule._deadlines[group]):
+            if (deadline := group.stepper.deadline) < (known := schedule._deadlines[group]):
                 raise Violation(
                     "G3", f"{node}, group {group.id}: the deadline is {deadline}, but the driver has {known}"
                 )

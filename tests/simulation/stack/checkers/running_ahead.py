@@ -50,8 +50,8 @@ class RunningAhead:
 
     def _follow(self, group: Group) -> None:
         followed: Any = group
-        followed.step = partial(self._stepped, group.step)
-        followed.step_ahead = partial(self._stepped_ahead, group.step_ahead, group)
+        followed.stepper.step = partial(self._stepped, group.stepper.step)
+        followed.ahead.step = partial(self._stepped_ahead, group.ahead.step, group)
         followed.applier._apply = partial(self._applied, group.applier._apply, group)
         followed.applier.on_flushed = partial(self._flushed, group.applier.on_flushed, group)
         followed.proposer.seal = partial(self._sealing, group.proposer.seal, group)

@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 from ostraka_server.disk.store import MemoryFactory, Store, store
 from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.shard.snapshots.installer import Installer
 from tests.simulation.stack.checkers.deadlines import ends_the_run
 from tests.simulation.stack.simulator.storage import ProcessStorage
 from tests.simulation.violation import Violation
@@ -42,12 +43,12 @@ def only_verified_stores(counts: Counter[str]) -> Iterator[None]:
         return method(*arguments)
 
     def opened(hosted: HostedGroup, *_: object) -> None:
-        if (name := hosted._factory.name) not in unverified:
+        if (name := hosted.files.factory.name) not in unverified:
             return
         for owner, method, action in (
             (hosted.group.applier, "_apply", "applies an entry"),
             (hosted.group.replica, "_prepare", "tries to lead"),
-            (hosted.group, "read_locally", "serves a read"),
+            (hosted.group.calls, "read_locally", "serves a read"),
             (hosted.source, "_send", "sends a snapshot"),
             (hosted.flusher, "frozen_at_split", "starts a child shard"),
         ):
@@ -60,7 +61,7 @@ def only_verified_stores(counts: Counter[str]) -> Iterator[None]:
             (store, "verify", lambda _, name: unverified.discard(name)),
             (MemoryFactory, "set_aside", lambda factory, *_: unverified.discard(factory.name)),
             (Store, "verify", lambda _: counts.update([PASSED])),
-            (HostedGroup, "_set_aside", lambda _: counts.update([FAILED])),
+            (Installer, "_set_aside", lambda _: counts.update([FAILED])),
         ):
             stack.enter_context(patch.object(owner, method, _observed(getattr(owner, method), observe)))
         yield

@@ -16,7 +16,7 @@ CHILD_GROUP = 2
 def treat_as_large(host: Host, group: int = FIRST_GROUP, *, is_large: bool = True) -> None:
     """Decide whether a running replica prepares a copy for its next split. A restart resets that."""
     if host.serves and group in host.up.replicas.hosted:
-        factory = host.up.replicas.hosted[group]._factory
+        factory = host.up.replicas.hosted[group].files.factory
         size = 0 if is_large else Thresholds().unprepared_bytes
         factory.thresholds = factory.thresholds._replace(unprepared_bytes=size)
 

@@ -54,7 +54,7 @@ def replace_the_leader_between_rounds(seed: int) -> None:
         await cluster.sleep(0.08)
 
         group = successor.up.replicas.groups[FIRST_GROUP]
-        group.receive(group.replica.leader, TakeOver(group.replica.ballot))
+        group.stepper.receive(group.replica.leader, TakeOver(group.replica.ballot))
         successor.process.happen("take over", lambda: successor.up.replicas.driver.wake(group))
         await cluster.until(lambda: group.replica.serving, 0.2)
         await writer.put("key", "new")

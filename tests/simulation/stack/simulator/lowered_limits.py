@@ -37,7 +37,7 @@ LOWERED: Mapping[str, tuple[int, int]] = {
     "ostraka_server.shard.budgets.APPLY_MS_MAX": (1, 4),
     "ostraka_server.shard.budgets.UNFLUSHED_BYTES_MAX": (5000, 50_000),
     "ostraka_server.driver.driver.DECIDED_BYTES_MAX": (50, 1000),
-    "ostraka_server.shard.group.INBOX_BYTES_MAX": (500, 5000),
+    "ostraka_server.shard.stepper.INBOX_BYTES_MAX": (500, 5000),
     "ostraka_server.shard.reads.local_reads.PAGES_MAX": (1, 1),
     "ostraka_server.shard.proposals.ENTRY_COMMANDS_MAX": (1, 4),
     "ostraka_server.shard.snapshots.sink.MESSAGES_MAX": (1, 2),

@@ -25,7 +25,7 @@ def leader_group(cluster: Cluster) -> Group:
     [
         ("writes", lambda group: group.proposer.duty),
         ("read index", lambda group: group.read_index.duty),
-        ("lease expiry", lambda group: group._waits.expiry),
+        ("lease expiry", lambda group: group.calls.waits.expiry),
     ],
     ids=["writes", "reads", "leases"],
 )
@@ -96,9 +96,9 @@ def test_a_lone_put_visits_only_the_proposer_and_only_once() -> None:
                 for component, name in (
                     (group.proposer, "propose_writes"),
                     (group.read_index, "step"),
-                    (group._waits, "lead"),
-                    (group._waits, "follow"),
-                    (group._waits, "take_unblocked"),
+                    (group.calls.waits, "lead"),
+                    (group.calls.waits, "follow"),
+                    (group.calls.waits, "take_unblocked"),
                 )
             ]
             await client.put("key", "value")

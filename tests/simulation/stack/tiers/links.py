@@ -24,7 +24,7 @@ from ostraka.errors import OstrakaError
 from ostraka_server.config import Log
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.paxos.messages import Accept, Decided, Message
-from ostraka_server.shard.group import Group
+from ostraka_server.shard.stepper import Stepper
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Plan
 from tests.simulation.recorder import Recorder
@@ -119,18 +119,18 @@ class LinksTier:
 @contextmanager
 def repeated_entries() -> Iterator[Counter[str]]:
     """Count the entries that a running replica receives again, by the type of the message."""
-    seen = set[tuple[Group, int]]()
+    seen = set[tuple[Stepper, int]]()
     repeated = Counter[str]()
-    receive = Group.receive
+    receive = Stepper.receive
 
-    def observe(group: Group, sender: int, message: Message, size: int = 0) -> None:
+    def observe(stepper: Stepper, sender: int, message: Message, size: int = 0) -> None:
         for entry in message.entries if isinstance(message, Accept | Decided) else ():
-            if (group, entry.slot) in seen:
+            if (stepper, entry.slot) in seen:
                 repeated[type(message).__name__] += 1
-            seen.add((group, entry.slot))
-        receive(group, sender, message, size)
+            seen.add((stepper, entry.slot))
+        receive(stepper, sender, message, size)
 
-    with patch.object(Group, "receive", observe):
+    with patch.object(Stepper, "receive", observe):
         yield repeated
 
 
