@@ -1,5 +1,6 @@
 """Typed reads reject misspelled members, and no reader can change the values of a typed cache."""
 
+import copy
 import inspect
 import json
 from collections import deque
@@ -309,3 +310,50 @@ def test_a_change_of_one_copy_affects_no_other(value, change):
     assert changed == value
     change(changed)
     assert changed != copier() == value
+
+
+class WithUnsetPrivate(BaseModel):
+    _note: str
+
+
+class WithOwnCopy(Checkout):
+    def __copy__(self):
+        return WithOwnCopy(page_size=1)
+
+
+@dataclass
+class WithOwnState:
+    count: int = 0
+
+    def __getstate__(self):
+        return {"count": 1}
+
+
+@dataclass(slots=True)
+class Slotted:
+    count: int = 0
+
+
+def state_of(value):
+    """Return the attributes of an object, including all slots that its classes declare."""
+    names = {name for base in type(value).__mro__ for name in vars(base).get("__slots__", ())} | {"__dict__"}
+    return {name: getattr(value, name) for name in names if hasattr(value, name)}
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        *(Checkout(page_size=1), Tolerant(), WithUnsetPrivate(), WithOwnCopy(), RootModel[int](1)),
+        *(Plain(), WithOwnState(), Slotted()),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_copy_has_the_state_that_the_copy_module_gives_it(value):
+    """This fails if a release of pydantic changes the state of models, which the copier sets directly."""
+    duplicate = copier_of(value)()
+    assert type(duplicate) is type(value)
+    assert state_of(duplicate) == state_of(copy.copy(value))
+
+    original = state_of(value)
+    containers = {name: part for name, part in state_of(duplicate).items() if isinstance(part, dict | set)}
+    assert not [name for name, part in containers.items() if part is original[name]]
