@@ -59,7 +59,8 @@ def can_conceal_members(schema: Any) -> bool:
 def suspect_pattern(layouts: Layouts) -> re.Pattern[bytes]:
     """Return a pattern that occurs in every JSON text with a misspelling, and is much faster than `misspellings`.
 
-    It matches the end of each member's name, except for the declared names that are no misspelling in any class.
+    It matches the colon after each member's name, except directly after the declared names that are no misspelling in
+    any class. It starts with the colon because a text has about a third as many colons as quotation marks.
     """
 
     def is_harmless(name: str) -> bool:
@@ -68,8 +69,8 @@ def suspect_pattern(layouts: Layouts) -> re.Pattern[bytes]:
         return not any(_resembles(name, key) for key in missing)
 
     declared = {name for layout in layouts.all for name in _known_keys(layout)}
-    exceptions = (b"(?<!%s)" % re.escape(to_json(name)) for name in sorted(declared) if is_harmless(name))
-    return re.compile(rb'"(?=\s*:)' + b"".join(exceptions))
+    exceptions = (b"(?<!%s:)" % re.escape(to_json(name)) for name in sorted(declared) if is_harmless(name))
+    return re.compile(rb':%s(?<=["\s]:)' % b"".join(exceptions))
 
 
 def _known_keys(layout: Layout) -> set[str]:
