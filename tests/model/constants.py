@@ -79,6 +79,7 @@ BUDGETS = {
     "mvcc.walk.WINDOW_ROWS_MAX",
     "mvcc.timeline.RECENT_CHANGES_MAX",
     "mvcc.timeline.RECENT_LATE_MAX",
+    "txn.evaluation._PREFETCHED_OPERATIONS_MIN",
     "txn.reading.STEP_ROWS",
     "txn.reading._FIRST_KEYS",
     "txn.reading._SHORT_VALUE_BYTES",

@@ -70,8 +70,7 @@ class StateDigest:
 
     def deleted(self, rows: Sequence[Row]) -> None:
         """Hash deleted rows. Their values are not hashed and may be missing."""
-        for row in rows:
-            self._hash.update(_DELETED_KEY.pack(len(row.key), row.mod_revision) + row.key)
+        self._hash.update(b"".join([_DELETED_KEY.pack(len(row.key), row.mod_revision) + row.key for row in rows]))
 
     def transact(self, succeeded: bool, writes: int) -> None:
         """Hash the start of a transaction. The next `writes` hashed changes belong to it."""

@@ -13,7 +13,7 @@ from ostraka_server.machine.mvcc.cache import RowCache
 from ostraka_server.machine.mvcc.layers import PREFETCH_BYTES_MAX, Layers
 from ostraka_server.values import EMPTY_STATE, Delta, Row
 from tests.machine.bases import apply
-from tests.machine.commands import entry, gets, puts
+from tests.machine.commands import delete, entry, gets, put, puts, txn
 from tests.shard.calls import RecordedCall
 from tests.shard.script import Script, new_group
 
@@ -64,21 +64,30 @@ def test_a_leader_needs_one_query_for_64_keys(store, command) -> None:
     assert len(statements) == 2 + 1, "one more lookup observes the speed of the disk"
 
 
-def test_a_follower_looks_up_the_keys_of_a_batch_of_puts_together(store) -> None:
+@pytest.mark.parametrize(
+    ("command", "version"),
+    [
+        (puts(*((key, b"new") for key in KEYS[:20])), 2),
+        (txn(then=[put(key, b"new") for key in KEYS[:20]]), 2),
+        (txn(then=[delete(key) for key in KEYS[:20]]), None),
+    ],
+    ids=["batch of puts", "transaction of puts", "transaction of deletes"],
+)
+def test_a_follower_looks_up_the_keys_of_many_writes_together(store, command, version) -> None:
     fill(store)
     machine = Machine(store, EMPTY_STATE)
 
     statements = traced(store)
-    apply(machine, entry(puts(*((key, b"new") for key in KEYS[:20]))))
+    apply(machine, entry(command))
     assert len(statements) == 1
-    assert [machine.get(key).version for key in KEYS[:20]] == [2] * 20
+    assert [row and row.version for row in map(machine.get, KEYS[:20])] == [version] * 20
 
 
 def test_prefetched_rows_have_their_leases_and_hide_no_change(store) -> None:
     fill(store)
     layers = Layers(store, RowCache())
     layers.leases[KEYS[0]] = 7
-    layers.delete(store.get(KEYS[1]), 2)
+    layers.delete([store.get(KEYS[1])], 2)
     layers.begin_flush(2)
     layers.put(Row(KEYS[2], b"new", 1, 3, 2), store.get(KEYS[2]))
     layers.prefetch([*KEYS, *KEYS])

@@ -223,8 +223,7 @@ class Deleter:
         digest.begin_delete(revision, len(found.rows))
         if not found.is_large:
             digest.deleted(found.rows)
-            for row in found.rows:
-                self._layers.delete(row, revision)
+            self._layers.delete(found.rows, revision)
             return
 
         self.has_removed_large = True

@@ -55,9 +55,11 @@ class Overlay:
         """The estimated memory of the current and the replaced rows."""
         return self.rows_bytes + self._past_bytes
 
-    def set(self, key: bytes, row: Row | None, prev: Row | None, revision: int) -> None:
-        """Store a row or a tombstone. `prev` is the key's previous row in any layer, which ends at `revision`."""
-        size = 0 if row is None else len(row.value)
+    def put(self, row: Row, prev: Row | None) -> None:
+        """Store a row. `prev` is the key's previous row in any layer, which ends at the new row's revision."""
+        key = row.key
+        revision = row.mod_revision
+        size = len(row.value)
         if key not in self.rows:
             self._unsorted.append(key)
             size += ROW_OVERHEAD_BYTES + len(key)
@@ -85,7 +87,7 @@ class Overlay:
     ) -> list[Row]:
         """Put the keys at consecutive revisions after `revision`, and return their rows.
 
-        `below` looks up a key that this overlay does not know. Nearly all writes take this path, so `row_put` and `set`
+        `below` looks up a key that this overlay does not know. Nearly all writes take this path, so `row_put` and `put`
         are inlined.
         """
         known = self.rows
@@ -116,6 +118,24 @@ class Overlay:
         self.rows_bytes += rows_bytes
         self._past_bytes += past_bytes
         return put
+
+    def delete(self, rows: Sequence[Row], revision: int) -> None:
+        """Store tombstones for distinct keys, whose current `rows` end at `revision`."""
+        known = self.rows
+        rows_bytes = 0
+        past_bytes = 0
+        for row in rows:
+            key, value, created, modified, version, lease = row
+            if key in known:
+                rows_bytes -= len(value)
+            else:
+                self._unsorted.append(key)
+                rows_bytes += ROW_OVERHEAD_BYTES + len(key)
+            known[key] = None
+            self._past.append((key, value, created, modified, version, lease if self.keeps_leases else 0, revision))
+            past_bytes += PAST_OVERHEAD_BYTES + len(value)
+        self.rows_bytes += rows_bytes
+        self._past_bytes += past_bytes
 
     def past(self, revision: int) -> Sequence[PastFields]:
         """Return the old row versions that were replaced or deleted after `revision`, oldest first."""
