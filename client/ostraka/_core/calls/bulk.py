@@ -171,7 +171,7 @@ def item_windows(items: Items, limits: WindowSize) -> Iterator[Collection[tuple[
     size_bytes = 0
     pairs = items.items() if isinstance(items, Mapping) else items
     for item in pairs:
-        if not isinstance(item, tuple | list) or len(item) != 2:
+        if not isinstance(item, (tuple, list)) or len(item) != 2:
             raise TypeError("items must be a mapping or an iterable of (key, value) pairs")
         key, value = as_bytes(item[0]), as_bytes(item[1])
         window[key] = value

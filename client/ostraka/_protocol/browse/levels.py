@@ -1,7 +1,8 @@
 """Lists the keys and folders directly under a prefix. A folder is the part of a key up to its next delimiter."""
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final, NamedTuple
 
 from ostraka._protocol.browse.source import Source, Span
@@ -32,6 +33,10 @@ class ListEntry(NamedTuple):
     """The number of puts since the key was created."""
     lease: int = 0
     """The id of the key's lease, or 0 if the key is permanent."""
+
+
+_entry_of: Final[Callable[[tuple[bytes, bool, int, int, int]], ListEntry]] = partial(tuple.__new__, ListEntry)
+"""Builds a `ListEntry` several times as fast as its constructor."""
 
 
 class LevelWalk:
@@ -75,20 +80,20 @@ class LevelWalk:
         page = await self._source.scan(self._request(end, min(self._keys_per_read, wanted)))
 
         entries = []
-        for row in page.kvs:
-            if self.ended or row.key < self.cursor:  # It is in the folder that was just listed.
+        cursor: bytes | None = self.cursor
+        for row in page.kvs[:]:
+            key = row.key
+            if cursor is None or key < cursor:  # It is in the folder that was just listed.
                 continue
-            name, delimiter, _ = row.key.removeprefix(self._prefix).partition(self._delimiter)
-            if delimiter:
-                folder = self._prefix + name + delimiter
-                entries.append(ListEntry(folder, is_folder=True))
-                self._move_to(_end_of(folder))
+            position = key.find(self._delimiter, len(self._prefix))
+            if position < 0:
+                entries.append(_entry_of((key, False, row.mod_revision, row.version, row.lease)))
+                cursor = next_key(key)
             else:
-                entry = ListEntry(
-                    row.key, is_folder=False, mod_revision=row.mod_revision, version=row.version, lease=row.lease
-                )
-                entries.append(entry)
-                self._move_to(next_key(row.key))
+                folder = key[: position + len(self._delimiter)]
+                entries.append(_entry_of((folder, True, 0, 0, 0)))
+                cursor = _end_of(folder)
+        self._move_to(cursor)
 
         if page.more:
             # Large folders waste the rest of a read, so the next one is sized by what this one has contributed.
