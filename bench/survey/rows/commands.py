@@ -152,6 +152,15 @@ def backup_verify(side: Side, keys: int) -> None:
     _time(side, "backup verify {file}")
 
 
+@row(3000, LINEAR, new_cluster=True)
+def backup_query(side: Side, keys: int) -> None:
+    """The command verifies the backup first."""
+    side.fill(side.items(keys))
+    side.ostraka("backup", "create", side.file)
+    with side.reading():
+        side.ostraka("backup", "query", side.file, "select count(*) from kv")
+
+
 @row(3000, CONSTANT, new_cluster=True)
 def backup_update_of_10_keys(side: Side, keys: int) -> None:
     side.fill(side.items(keys))

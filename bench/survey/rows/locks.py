@@ -107,6 +107,33 @@ def fenced_put(side: Side, count: int) -> None:
             side.client.put(side.prefix, VALUE, fence=fence)
 
 
+@row(30, LINEAR, "no fence", new_cluster=True)
+def fenced_put_in_another_shard(side: Side, count: int) -> None:
+    side.client.split(side.prefix)
+    fenced_put(side, count)
+
+
+@row(20, CONSTANT, "no locks")
+async def put_next_to_open_locks(side: Side, locks: int) -> None:
+    """Each lock fences the keys under its name for the whole process, so every write looks for such a lock."""
+    leave = asyncio.Event()
+
+    async def hold(name: bytes, entered: asyncio.Event) -> None:
+        async with side.aio.lock(name, timeout=HOLD_S):
+            entered.set()
+            await leave.wait()
+
+    async with asyncio.TaskGroup() as holders:
+        for name in side.keys(0 if side.is_baseline else locks):
+            entered = asyncio.Event()
+            holders.create_task(hold(name, entered))
+            await entered.wait()
+        with side.writing():
+            for _ in range(200):
+                await side.aio.put(side.prefix, VALUE)
+        leave.set()
+
+
 @row(500, LINEAR, "no fence")
 def fenced_put_many(side: Side, count: int) -> None:
     fence = _fence(side)

@@ -1,6 +1,7 @@
 """Ranges, folders and history."""
 
 import asyncio
+from datetime import UTC, datetime
 from typing import Any
 
 from bench.survey.catalog import CONSTANT, ETCD, LINEAR, row
@@ -114,6 +115,17 @@ def old_revision_of_10_keys(side: Side, other_writes: int) -> None:
     revision = _now(side)
     side.fill([*side.items(10, b"new"), *((b"other/" + key, VALUE) for key in side.keys(other_writes))])
     _scan(side, 30, {"revision": revision})
+
+
+@row(2000, CONSTANT, "a revision")
+def gets_at_a_time(side: Side, later_writes: int) -> None:
+    side.put(side.prefix)
+    side.nodes.stopwatch.pause(0.1)
+    past: dict[str, Any] = {"revision": side.client.position()} if side.is_baseline else {"at": datetime.now(UTC)}
+    side.fill(side.items(later_writes))
+    with side.reading():
+        for _ in range(100):
+            side.client.get(side.prefix, **past)
 
 
 def _list(side: Side, entries: int) -> None:

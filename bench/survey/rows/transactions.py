@@ -59,6 +59,18 @@ def read_in_4_shards(side: Side, count: int) -> None:
     _repeat(side, 10, lambda transaction: transaction.get_many(keys))
 
 
+@row(12, LINEAR, "plain functions")
+def inner_functions(side: Side, count: int) -> None:
+    """The writes of each inner function can be discarded separately."""
+
+    def write(transaction: Transaction, key: bytes) -> None:
+        transaction.put(key, VALUE)
+
+    inner = write if side.is_baseline else side.client.transactional(write)
+    keys = side.keys(count)
+    _repeat(side, 30, lambda transaction: [inner(transaction, key) for key in keys])
+
+
 @row(500, LINEAR)
 def range_then_write(side: Side, count: int) -> None:
     _keys(side, count)

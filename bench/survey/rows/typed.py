@@ -3,9 +3,11 @@
 import json
 from dataclasses import asdict
 
+from pydantic import BaseModel
+
 from bench.survey.catalog import LINEAR, row
 from bench.survey.orders import CODEC, Order, order
-from bench.survey.side import Side
+from bench.survey.side import Side, take
 from ostraka import Transaction
 
 PYDANTIC = "pydantic directly"
@@ -56,6 +58,26 @@ def range_(side: Side, count: int) -> None:
             assert len(values) == count
         else:
             assert len(list(orders.range())) == count
+
+
+class Item(BaseModel, extra="allow"):
+    """A class for which pydantic cannot prove that a value has no misspelled member."""
+
+    name: str
+    count: int = 1
+
+
+class Basket(BaseModel):
+    items: list[Item]
+
+
+@row(100, LINEAR, "allow_similar=True")
+def range_checking_spelling(side: Side, count: int) -> None:
+    baskets = side.client.typed(Basket, prefix=side.prefix, allow_similar=side.is_baseline)
+    basket = Basket(items=[Item(name=f"item {number}") for number in range(100)])
+    side.fill(side.items(count, basket.model_dump_json().encode()))
+    with side.reading():
+        take(baskets.range(), count)
 
 
 @row(20, LINEAR, "one typed client")
