@@ -22,7 +22,7 @@ from typing import NamedTuple
 from bench.requests import key_name
 from ostraka_server.disk.store import FileFactory, Owner, Store
 from ostraka_server.disk.store.factory import PAGE_BYTES
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.machine.mvcc.overlay import ROW_OVERHEAD_BYTES
 from ostraka_server.shard.budgets import UNFLUSHED_BYTES_MAX
 from ostraka_server.shard.checkpoint.reclaimer import BATCH_BLOCKS_MAX, BLOCK_PAGES, BLOCK_ROWS
@@ -59,9 +59,8 @@ HEADINGS = (
 class Shard:
     """A store and the changes that have not been flushed to it."""
 
-    def __init__(self, factory: FileFactory, level: int) -> None:
+    def __init__(self, factory: FileFactory) -> None:
         self.factory = factory
-        self.level = level
         self.store = Store.open(factory, Owner("bench", "n1", 1))
         self.unflushed: dict[bytes, Row | None] = {}
         self.revision = 1
@@ -76,7 +75,7 @@ class Shard:
     def flush(self, past: Sequence[PastFields] = ()) -> None:
         """Write the unflushed changes and the old versions in `past`."""
         began = time.process_time()
-        state = MachineState(self.revision, self.revision, bytes(16), self.level)
+        state = MachineState(self.revision, self.revision, bytes(16), HIGHEST)
         self.store.write(Delta(self.unflushed, past, {}, state))
         self.flush_s += time.process_time() - began
         self.unflushed = {}
@@ -91,21 +90,19 @@ class Shard:
 
     def compact(self) -> None:
         """Remove all old versions."""
-        while self.store.reclaim(self.revision, BATCH_BLOCKS_MAX):
+        while self.store.garbage.reclaim(self.revision, BATCH_BLOCKS_MAX):
             pass
-        while self.store.sweep(self.revision, b"", b"", BATCH_BLOCKS_MAX * BLOCK_ROWS):
+        while self.store.garbage.sweep(self.revision, b"", b"", BATCH_BLOCKS_MAX * BLOCK_ROWS):
             pass
 
     def trimmed_size(self) -> int:
         """Trim the files as an idle node does, and return their size."""
-        while self.store.trim(BATCH_BLOCKS_MAX * BLOCK_PAGES):
+        while self.store.trimmer.trim(BATCH_BLOCKS_MAX * BLOCK_PAGES):
             pass
         return self.factory.size
 
 
-def measure(
-    value_bytes: int, keys: int, *, shards: int = 1, page_bytes: int = PAGE_BYTES, ordered: bool, inline: bool = False
-) -> Result:
+def measure(value_bytes: int, keys: int, *, shards: int = 1, page_bytes: int = PAGE_BYTES, ordered: bool) -> Result:
     """Load, read and empty new stores. The keys arrive in random order unless `ordered` is set."""
     random = Random(1)
     numbers = list(range(keys))
@@ -113,10 +110,7 @@ def measure(
         random.shuffle(numbers)
     row_bytes = len(key_name(0)) + value_bytes
     with tempfile.TemporaryDirectory(prefix="ostraka-space-") as directory, ExitStack() as stack:
-        level = Level.INDEXED_STORE - inline
-        all_shards = [
-            Shard(FileFactory(Path(directory, f"{n}.db"), page_bytes=page_bytes), level) for n in range(shards)
-        ]
+        all_shards = [Shard(FileFactory(Path(directory, f"{n}.db"), page_bytes=page_bytes)) for n in range(shards)]
         for shard in all_shards:
             stack.enter_context(closing(shard.store))
         placed = [(all_shards[number * shards // keys], key_name(number).encode()) for number in numbers]
@@ -176,7 +170,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--keys", type=int, help="default: as many as make 20 MB of values")
     parser.add_argument("--shards", type=int, default=1, help="default: %(default)s")
     parser.add_argument("--ordered", action="store_true", help="load the keys in ascending order, not in random order")
-    parser.add_argument("--inline", action="store_true", help="use the layout of the releases before 0.4")
     options = parser.parse_args(arguments)
     print(f"| value bytes | page bytes | {' | '.join(HEADINGS)} |\n|{'---|' * (2 + len(HEADINGS))}")
     for value_bytes, page_bytes in product(options.value_bytes, options.page_bytes):
@@ -187,7 +180,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
             shards=options.shards,
             page_bytes=page_bytes,
             ordered=options.ordered,
-            inline=options.inline,
         )
         cells = " | ".join(f"{figure:.2f}" for figure in result)
         print(f"| {value_bytes} | {page_bytes} | {cells} |", flush=True)

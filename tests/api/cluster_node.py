@@ -126,7 +126,7 @@ class ClusterNode:
         hosted.history_bytes = 0
         hosted.splits = Fake(prepared_child=None)
         hosted.group = Fake(applier=Fake(is_store_frozen=False))
-        hosted.unconverted_keys, hosted.reclaimer = 0, Fake(conversion_waits_for="", has_foreign_keys=False)
+        hosted.reclaimer = Fake(has_foreign_keys=False)
         checks = {number: DigestCheck(group) for number, group in self.groups.items()}
         return Fake(
             replicas=Fake(

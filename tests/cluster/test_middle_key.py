@@ -75,8 +75,7 @@ def test_keys_that_are_overwritten_often_have_no_more_weight(store: Store) -> No
 @pytest.mark.deep
 def test_the_ids_of_rows_that_are_gone_cost_nothing(store: Store) -> None:
     flush(store, KEYS[:2000])
-    assert store._ledger is not None
-    store._ledger.next_id += 10**12
+    store._transactions.ledger.next_id += 10**12
     flush(store, KEYS[2000:])
     place, statements = search(store)
     assert 2400 < place < 3600
@@ -88,8 +87,3 @@ def test_the_ids_of_rows_that_are_gone_cost_nothing(store: Store) -> None:
 def test_the_keys_that_a_split_has_left_behind_are_ignored(store: Store, own_keys: int) -> None:
     flush(store, KEYS)
     assert 0.4 * own_keys < search(store, end=KEYS[own_keys])[0] < 0.6 * own_keys
-
-
-def test_a_store_with_the_inline_layout_is_counted(store: Store) -> None:
-    flush(store, KEYS, Level.SHARDS)
-    assert search(store)[0] == 3000

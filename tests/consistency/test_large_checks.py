@@ -110,7 +110,7 @@ def test_the_values_are_read_if_a_replica_is_not_scrubbed(monkeypatch, obstacle)
         elif obstacle == "endless restarts":
             monkeypatch.setattr(scrubs.Scrubber, "scrub", restart)
         else:
-            cluster.followers[0].up.replicas.hosted[1].store.scrub = lambda: True
+            cluster.followers[0].up.replicas.hosted[1].store.scrub.step = lambda: True
 
         stats = damage(cluster, DAMAGED_VALUE)
         await check(cluster)

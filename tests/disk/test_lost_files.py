@@ -130,7 +130,7 @@ def test_the_work_of_the_node_itself_is_no_loss(node: Running) -> None:
         node.flush,
         node.store.checkpoint,
         lambda: node.log.truncate(1, 9),
-        lambda: node.store.trim(100),
+        lambda: node.store.trimmer.trim(100),
         lambda: node.store.pin().remove(),
         replace_store,
         lambda: node.record.record(node.record.announcement),

@@ -8,7 +8,7 @@ import pytest
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.disk.store import FileFactory, Owner, Store
 from ostraka_server.hosting.delete_space import delete_bytes
-from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine
 from ostraka_server.values import EMPTY_STATE
 from tests.machine.bases import apply, flush
@@ -31,26 +31,25 @@ class Measured(FileFactory):
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("is_converting", [False, True])
 @pytest.mark.parametrize(
     ("key_bytes", "leased_keys"), [(16, 0), (256, 0), (4096, 0), (16, KEYS), (256, KEYS), (256, KEYS // 20)]
 )
-def test_a_delete_fits_in_the_estimate_and_then_frees_its_space(tmp_path, key_bytes, leased_keys, is_converting):
+def test_a_delete_fits_in_the_estimate_and_then_frees_its_space(tmp_path, key_bytes, leased_keys):
     factory, random = Measured(tmp_path / "store"), Random(1)
     keys = [b"k" + random.randbytes(key_bytes - 1) for _ in range(KEYS // (4 if key_bytes > 256 else 1))]
     with closing(Store.open(factory, Owner("cluster", "node", 1))) as store:
         machine = Machine(store, EMPTY_STATE)
 
-        def write(*commands, level=HIGHEST):
-            results = apply(machine, entry(*commands, level=level))
+        def write(*commands):
+            results = apply(machine, entry(*commands, level=HIGHEST))
             flush(machine, store)
             return results
 
         commands = [leased(key, 1) for key in keys[:leased_keys]] + [puts((key, b"")) for key in keys[leased_keys:]]
-        write(Command(grant={"lease": 1, "ttl_ms": 1000}), *commands, level=Level.WATCHES if is_converting else HIGHEST)
+        write(Command(grant={"lease": 1, "ttl_ms": 1000}), *commands)
         factory.is_short_of_space = True
         write()
-        assert (store.rows, store.is_converting) == (len(keys), is_converting)
+        assert store.rows == len(keys)
         before, estimate, factory.peak = factory.size, delete_bytes(store), 0
         write(Command(revoke={"lease": 1}) if leased_keys else delete(b"k", b"l"))
         assert store.rows == len(keys) - (leased_keys or len(keys))
@@ -58,10 +57,10 @@ def test_a_delete_fits_in_the_estimate_and_then_frees_its_space(tmp_path, key_by
         write(delete(b"k", b"l"))
         write(compact(machine.revision), compact(0))
         garbage = machine.reclaimable_revision
-        while store.convert(500) or store.reclaim(garbage, 128) or store.sweep(garbage, b"", b"", 500):
+        while store.garbage.reclaim(garbage, 128) or store.garbage.sweep(garbage, b"", b"", 500):
             pass
         for _ in range(100):
-            store.trim(256)
+            store.trimmer.trim(256)
         assert factory.size <= 160 << 10 < before, "the store is about as small as an empty one"
 
 

@@ -424,14 +424,14 @@ def test_history_that_is_still_being_measured_is_not_mistaken_for_data_that_need
         await populate(cluster, history_kib=600)
         restarted = cluster.followers[0]
         restarted.kill()
-        monkeypatch.setattr("ostraka_server.disk.store.Store.measure", lambda store: None)
+        monkeypatch.setattr("ostraka_server.disk.store.garbage.Garbage.measure", lambda store: None)
         restarted.start()
         await cluster.until_serves(restarted)
 
         await populate(cluster, history_kib=900)
         leave_room(cluster, restarted, 500 * KiB)
         await cluster.sleep(WAIT_S)
-        assert restarted.up.replicas.hosted[1].store.is_measuring
+        assert restarted.up.replicas.hosted[1].store.garbage.is_measuring
         assert not is_compacted(cluster)
 
     run(scenario, **(SMALL | {"log": LOG}))

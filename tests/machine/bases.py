@@ -174,7 +174,13 @@ class DictBase:
         return False
 
     is_measuring = False
-    scrub_progress = None
+    progress = None
+
+    @property
+    def garbage(self) -> DictBase:
+        return self
+
+    trimmer = scrub = garbage
 
     def measure(self) -> bool:
         return False

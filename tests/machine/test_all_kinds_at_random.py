@@ -60,8 +60,8 @@ class Twins:
             self.flush_a_step()
 
     def reclaim(self):
-        self.store.delete_outside(*self.restarting.flushed_range, 100)
-        self.store.reclaim(self.restarting.reclaimable_revision, 100)
+        self.store.garbage.delete_outside(*self.restarting.flushed_range, 100)
+        self.store.garbage.reclaim(self.restarting.reclaimable_revision, 100)
 
     def child(self, group):
         self.flush()

@@ -96,7 +96,7 @@ class Replica:
 
     def reclaim(self, blocks_max: int) -> None:
         """Reclaim up to `blocks_max` blocks of history that can no longer be read."""
-        self._store.reclaim(self.machine.reclaimable_revision, blocks_max)
+        self._store.garbage.reclaim(self.machine.reclaimable_revision, blocks_max)
 
     def restart(self, *, cache_bytes_max: int) -> None:
         """Lose the state in memory, including any flush that was not written."""

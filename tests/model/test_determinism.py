@@ -113,7 +113,6 @@ class Replica:
         self.random = random
         self.budgets = {name: random.choice([1, 2, 3, constants.defined()[name]]) for name in sorted(constants.BUDGETS)}
         self.flush_chance = random.choice([0.05, 0.3, 1])
-        self.converts = random.random() < 0.5
         self.cache_bytes = random.choice([0, 3000, 1 << 20])
         self.clock_step_s = random.choice([0, 0.001])
 
@@ -140,9 +139,7 @@ class Replica:
 
     def maintain(self):
         self.flush_a_step()
-        if self.converts:
-            self.store.convert(3)
-        self.store.reclaim(self.machine.reclaimable_revision, 2)
+        self.store.garbage.reclaim(self.machine.reclaimable_revision, 2)
         if self.random.random() < 0.2:
             self.flush()
             self.restart()
@@ -198,7 +195,6 @@ def history(seed):
     random = Random(seed)
     base = DictBase()
     machine = Machine(base, EMPTY_STATE)
-    # A shard that begins below level 11 has rows in the inline layout.
     newest = HIGHEST if seed % 2 else Level.SNAPSHOTS  # Only level 17 writes spans of times.
     first_level, last_level = [(newest, newest), (Level.RELEASE_0_4,) * 2, (Level.WATCHES, newest)][seed % 3]
     entries, outcomes, time_ms = [], [], 1000

@@ -128,17 +128,11 @@ async def _archive_administered(directory: Path, prefix: tuple[str, ...]) -> lis
 async def _archive_upgraded(directory: Path, installed: Path) -> list[Path]:
     """Return the archives of a cluster with the contents of `upgraded.py`, and of its backup.
 
-    The cluster is first killed while its stores are converted, then killed after the conversion, and then stopped.
+    The cluster is first killed, and then stopped.
     """
-    converting, killed, stopped, backup = map(directory.with_name, (*upgraded.ARCHIVES, upgraded.BACKUP))
-    prefix = _customized(installed, directory / "slow", upgraded.SLOW_CONVERSION)
+    killed, stopped, backup = map(directory.with_name, (*upgraded.ARCHIVES, upgraded.BACKUP))
+    prefix = ("env", f"PYTHONPATH={installed}")
     releases.unpack(upgraded.UNCONVERTED, directory / "unconverted")
-
-    async def has_progressed() -> bool:
-        return any(0 < keys < upgraded.ROWS // 2 - 100 for keys in await upgraded.unconverted_keys(cluster, client))
-
-    async def is_converted() -> bool:
-        return not any(await upgraded.unconverted_keys(cluster, client))
 
     with configured(directory / "cluster", wrapper=lambda node: prefix) as cluster:
         data = {member.name: member.node.directory / "data" for member in cluster}
@@ -148,15 +142,6 @@ async def _archive_upgraded(directory: Path, installed: Path) -> list[Path]:
         async with _started(cluster) as client:
             await client.finish_upgrade()
             await upgraded.fill_after_upgrade(client)
-            await until(has_progressed, "a store is partly converted", 60.0)
-            contents = await upgraded.observed(client)
-            assert all(await upgraded.unconverted_keys(cluster, client)), "no conversion may have ended"
-        cluster.kill()
-        releases.pack(converting, data, contents)
-
-        prefix = ("env", f"PYTHONPATH={installed}")
-        async with _started(cluster) as client:
-            await until(is_converted, "all stores are converted")
             await client.set_quota("orders/", 2 << 30)  # This change is only in the log when the nodes are killed.
             contents = await upgraded.observed(client)
         cluster.kill()
@@ -170,7 +155,7 @@ async def _archive_upgraded(directory: Path, installed: Path) -> list[Path]:
         assert set(cluster.terminate().values()) == {0}
         releases.pack(stopped, data, contents)
     releases.pack(backup, {"backup": directory / "backup"}, contents)
-    return [converting, killed, stopped, backup]
+    return [killed, stopped, backup]
 
 
 async def _archive_batched(directory: Path, installed: Path) -> list[Path]:

@@ -11,7 +11,8 @@ from tests.e2e.harness import until
 from tests.upgrade import releases
 
 CONVERTING = "upgraded-converting.txz"
-ARCHIVES = (CONVERTING, "upgraded-killed.txz", "upgraded-stopped.txz")
+"""A cluster that was killed during a conversion. Releases 0.4 to 0.10 converted their stores while they served."""
+ARCHIVES = ("upgraded-killed.txz", "upgraded-stopped.txz")
 BACKUP = "upgraded-backup.txz"
 UNCONVERTED = releases.folder(Level.MEMBERSHIP) / "unconverted.txz"
 """The stopped cluster from which each release starts. Release 0.3 wrote it, so its stores have the inline layout.
@@ -23,14 +24,6 @@ ROWS = 4000
 QUEUE = "orders/reminders"
 DELAY_S = 99 * 365 * 86_400
 """A delay that does not end while the stored directories are in use."""
-
-SLOW_CONVERSION = """
-from ostraka_server.shard.checkpoint import reclaimer
-
-reclaimer.BATCH_BLOCKS_MAX = 1
-reclaimer.PAUSE_S = 3.0
-"""
-"""A `sitecustomize` module that makes the conversion of a small store take minutes. It changes only the pace."""
 
 
 async def fill_after_upgrade(client):
@@ -55,12 +48,6 @@ async def fill_after_upgrade(client):
         return any(each.kind == "problem_started" and "logs/" in each.message for each in events)
 
     await until(has_events, "the exceeded quota is in the event log")
-
-
-async def unconverted_keys(cluster, client):
-    """Return the number of keys that each replica of a shard has yet to convert."""
-    statuses = [await client.status(endpoint) for endpoint in cluster.endpoints]
-    return [replica.unconverted_keys for status in statuses for replica in status.replicas if replica.group]
 
 
 async def observed(client):

@@ -35,7 +35,7 @@ def find_middle(hosted: HostedGroup) -> Search:
 
 
 def _estimate(hosted: HostedGroup) -> Search:
-    """Return the median of a sample, or None if the keys must be counted, as in a store without the indexed layout.
+    """Return the median of a sample, or None if the keys must be counted.
 
     A sample takes a few hundred lookups, or up to one for each row if the rows are scattered among many removed ones.
     """
@@ -47,10 +47,7 @@ def _estimate(hosted: HostedGroup) -> Search:
         while cursor is not None:
             if not hosted.group.has_state or hosted.store is not store:
                 return None
-            step = store.sample_keys(estimated_keys // SAMPLE_KEYS, cursor)
-            if step is None:
-                return None
-            keys, cursor = step
+            keys, cursor = store.sample_keys(estimated_keys // SAMPLE_KEYS, cursor)
             sample += filter(hosted.group.machine.key_range.has, keys)
             yield
 

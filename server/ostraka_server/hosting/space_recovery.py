@@ -182,7 +182,7 @@ class SpaceRecovery:
     def _future_snapshot_need(self) -> Need | None:
         """Return the space needed to receive a snapshot of the largest shard, or None if none should be freed now."""
         replicas = [hosted for hosted in self._hosted.values() if hosted.group.replica.others]
-        if any(not hosted.has_own_store or hosted.store.is_measuring for hosted in replicas):
+        if any(not hosted.has_own_store or hosted.store.garbage.is_measuring for hosted in replicas):
             return None  # After a start, history would still count as current data.
 
         data_bytes = max((hosted.store_bytes - hosted.history_bytes for hosted in replicas), default=0)

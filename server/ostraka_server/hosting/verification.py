@@ -10,7 +10,7 @@ from ostraka._util.clock import Clock
 from ostraka._util.waiting import until
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.disk.log import AcceptorLog
-from ostraka_server.disk.store import ConnectionFactory, DamagedStore, Owner, Store
+from ostraka_server.disk.store import ConnectionFactory, DamagedStore, Owner, Store, Unconverted
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import KEY_RANGE_RECORD, Machine
@@ -29,7 +29,7 @@ log = logging.getLogger("ostraka.group")
 
 
 def set_aside_if_damaged(factory: ConnectionFactory, owner: Owner) -> bool:
-    """Verify a store, and rename it if it is damaged. Return whether it was damaged. This blocks.
+    """Convert and verify a store, and rename it if it is damaged. Return whether it was. This blocks.
 
     The new, empty store is filled from the log, or from a snapshot if the log has been truncated.
     """
@@ -71,7 +71,7 @@ async def open_unverified(
     Raises StoreError.
     """
     await runner.run(factory.clean)
-    with suppress(DamagedStore), ExitStack() as cleanup:
+    with suppress(DamagedStore, Unconverted), ExitStack() as cleanup:
         store = Store.open(factory, owner, verified=True)  # This skips the verification, which `Verifier` does later.
         cleanup.callback(store.close)
         if (state := store.state()) is None:
@@ -89,7 +89,7 @@ async def open_unverified(
         cleanup.pop_all()
         return store, Machine(store, state, group=owner.group, records=needed)
 
-    # The store is damaged. The full verification sets it aside.
+    # The full verification, which runs in a thread, sets a damaged store aside and converts an old one.
     return None
 
 

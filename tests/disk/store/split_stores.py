@@ -27,7 +27,7 @@ def filled(factory=None, keys=KEYS, level=HIGHEST):
 def delete_all_outside(store, start, end, rows_max=64):
     """Delete all rows outside the range, and return the number of steps that it took."""
     steps = 1
-    while store.delete_outside(start, end, rows_max):
+    while store.garbage.delete_outside(start, end, rows_max):
         steps += 1
         assert steps < 50, "the deletion did not end"
     return steps

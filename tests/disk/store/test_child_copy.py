@@ -20,12 +20,11 @@ from ostraka_server.disk.store import (
 )
 from ostraka_server.disk.store.layout import SMALL_THRESHOLDS
 from ostraka_server.disk.store.snapshot import FileImage
-from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import ChangeQuery, ChangeScan
 from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.values import END, STORED
-from tests.disk.store import split_stores
 from tests.disk.store.histories import mixed_history, use_small_pages
 from tests.machine.bases import stored_at
 from tests.tiers import quick_and_deep
@@ -69,9 +68,9 @@ class Split:
         self.flush(self.random.choice((0, 1, 2, 6, 20)))
         revisions = self.history.revisions
         self.compacted = max(self.compacted, self.random.choice(revisions[: len(revisions) // 2]))
-        self.parent.reclaim(self.compacted, 2)
-        self.parent.sweep(self.compacted, b"", b"", 9)
-        self.parent.trim(4)
+        self.parent.garbage.reclaim(self.compacted, 2)
+        self.parent.garbage.sweep(self.compacted, b"", b"", 9)
+        self.parent.trimmer.trim(4)
 
     def finish(self):
         return self.copy.finish(CHILD, self.parent.state(), is_unconfirmed=self.parent.is_unconfirmed)
@@ -156,7 +155,7 @@ def test_the_prepared_child_equals_the_copy_of_the_frozen_parent(split, monkeypa
     assert split.contents(prepared) == expected
     assert not split.files()
 
-    while prepared.reclaim(split.compacted, 8) or prepared.sweep(split.compacted, AT, b"", 64):
+    while prepared.garbage.reclaim(split.compacted, 8) or prepared.garbage.sweep(split.compacted, AT, b"", 64):
         pass
     prepared.verify()
     assert split.contents(prepared) == expected
@@ -248,16 +247,6 @@ def test_the_finished_copy_is_synced_after_its_last_change_and_removing_it_leave
 
     split.copy.remove()
     assert not split.files()
-
-
-@pytest.mark.parametrize("rows", [0, 1])
-def test_a_parent_with_the_inline_layout_is_not_copied_in_advance(tmp_path, rows):
-    factory = FileFactory(tmp_path / "group-1.db")
-    with closing(split_stores.filled(factory, split_stores.KEYS[:rows], Level.FIRST)) as parent:
-        copy = ChildCopy(factory, split_stores.PARENT, AT)
-        copy.create()
-        assert copy.finish(CHILD, parent.state(), is_unconfirmed=False) is None
-        copy.remove()
 
 
 def test_the_next_start_removes_the_files_that_a_crash_has_left(split):

@@ -24,7 +24,7 @@ from ostraka_server.disk.store import (
 from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.disk.store.scrubbing import verify_file
 from ostraka_server.disk.store.verification import Checks, verify_in_steps
-from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 from tests.disk.store.filled_stores import OWNER
 from tests.disk.store.histories import History
@@ -32,9 +32,7 @@ from tests.machine.bases import stored_at
 from tests.past_rows import PastRow
 from tests.tiers import scaled
 
-ROW_TABLES = {HIGHEST: ("recent", "settled"), Level.FIRST: ("kv",)}
-"""The tables that have a key's metadata, in today's layout and in that of the first releases."""
-LAYOUTS = pytest.mark.parametrize("store", ROW_TABLES, ids=["indexed", "inline"], indirect=True)
+TIERS = ("recent", "settled")
 
 SIZES = (0, 3, 20, 100, 300, 6000)
 """The sizes of values. Some are empty, and some do not fit a page."""
@@ -56,13 +54,13 @@ def contents(store: Store) -> Contents:
     with store.scan(b"", None, values=True) as batches:
         rows = [row for batch in batches for row in batch]
     old_versions = store._reader.execute("SELECT * FROM past").fetchall()
-    changes = store.logged(b"", None, 0, state.revision, None) if store.level == HIGHEST else None
+    changes = store.logged(b"", None, 0, state.revision, None)
     return state, store.records(), rows, [store.get(row[0]) for row in rows], old_versions, changes
 
 
 def change_rows(store: Store, statement: str) -> None:
     """Run a statement on each table that can have a key's metadata, and check that it has changed a row."""
-    assert sum(store._writer.execute(statement.format(table)).rowcount for table in ROW_TABLES[store.level])
+    assert sum(store._writer.execute(statement.format(table)).rowcount for table in TIERS)
 
 
 @pytest.fixture(scope="module")
@@ -116,18 +114,16 @@ def test_readable_store_has_the_written_contents(page_bytes: int) -> None:
 
 
 @pytest.fixture
-def store(request: pytest.FixtureRequest) -> Store:
-    level = getattr(request, "param", HIGHEST)
+def store() -> Store:
     store = opened(b"")
     for slot in (1, 2):
         rows = [Row(b"%d" % number, b"value %d" % slot, 1, slot, 1) for number in range(10)]
         past = [PastRow(*row[:3], slot - 1, 1, 0, slot) for row in rows]
         records = {b"one": b"%d" % slot, b"other": b"same"}
-        store.write(Delta({row.key: row for row in rows}, past, records, MachineState(slot, slot, bytes(16), level)))
+        store.write(Delta({row.key: row for row in rows}, past, records, MachineState(slot, slot, bytes(16), HIGHEST)))
     return store
 
 
-@LAYOUTS
 @pytest.mark.scaled
 def test_metadata_of_a_store_is_verified(store: Store) -> None:
     """With only ten rows, most of the image is the header, schema, owner and state."""
@@ -155,7 +151,6 @@ def test_a_blob_that_has_become_a_text_is_detected(store: Store, column: str, in
         list(verify_in_steps(database, "store", Checks.VALUES, in_sql=in_sql))
 
 
-@LAYOUTS
 @pytest.mark.parametrize("change", ["value = x'00'", "version = 2", "mod_revision = 1", "value_crc = 0", "crc = 0"])
 def test_a_row_that_changed_while_the_store_was_open_is_not_served(store: Store, change: str) -> None:
     is_value = change.startswith("value =")
@@ -244,18 +239,6 @@ def test_deleting_rows_with_an_impossible_checksum_does_not_hide_the_damage(stor
         delete_and_verify()
 
 
-@IMPOSSIBLE_CHECKSUMS
-@pytest.mark.parametrize("store", [Level.FIRST], indirect=True)
-def test_inline_rows_with_an_impossible_checksum_are_not_overwritten(store: Store, crc: str) -> None:
-    set_checksums(store, crc)
-    before = store.state()
-    for keys in (b"3",), (b"3", b"4"):
-        with pytest.raises(DamagedStore):
-            store.write(Delta(dict.fromkeys(keys), (), {}, MachineState(3, 3, bytes(16), store.level)))
-    assert store.state() == before
-
-
-@LAYOUTS
 @pytest.mark.parametrize(
     "change",
     [
@@ -273,9 +256,9 @@ def test_missing_or_resurrected_rows_are_detected_at_the_next_start(store: Store
     if change == "old row":
         old = opened(b"")
         old.write(Delta({b"3": Row(b"3", b"value 1", 1, 1, 1)}, (), {}, MachineState(1, 1, bytes(16), store.level)))
-        (row,) = (row for table in ROW_TABLES[store.level] for row in old._writer.execute(f"SELECT * FROM {table}"))
+        (row,) = (row for table in TIERS for row in old._writer.execute(f"SELECT * FROM {table}"))
         change_rows(store, "DELETE FROM {} WHERE key = x'33'")
-        store._writer.execute(f"INSERT INTO {ROW_TABLES[store.level][-1]} VALUES ({', '.join('?' * len(row))})", row)
+        store._writer.execute(f"INSERT INTO {TIERS[-1]} VALUES ({', '.join('?' * len(row))})", row)
     else:
         change_rows(store, change)
     with pytest.raises(DamagedStore, match=r"has missing, extra(,| or) outdated"):

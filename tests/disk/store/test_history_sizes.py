@@ -7,36 +7,32 @@ import pytest
 
 from ostraka_server.disk.store import FileFactory, HistoryPart, Owner, Store, history_sizes
 from ostraka_server.disk.store.history_sizes import PARTS_MAX, HistorySizes
-from ostraka_server.levels import Level
 from tests.disk.store.histories import History
 
 OWNER = Owner("c", "n1", 1)
 
-each_layout = pytest.mark.parametrize("level", [Level.FIRST, Level.INDEXED_STORE])
 each_size = pytest.mark.parametrize(("value_bytes", "changes"), [(200, 300), (6000, 20)])
 
 
-def write(store, history, level, changes, flushes=10):
+def write(store, history, changes, flushes=10):
     for _ in range(flushes):
-        delta = history.delta(changes)
-        store.write(delta._replace(state=delta.state._replace(level=level)))
+        store.write(history.delta(changes))
 
 
 def compact(store, revision):
-    while store.reclaim(revision, 128) or store.sweep(revision, b"", b"", 1024):
+    while store.garbage.reclaim(revision, 128) or store.garbage.sweep(revision, b"", b"", 1024):
         pass
 
 
 @pytest.mark.scaled
-@each_layout
 @each_size
-def test_the_estimate_is_close_to_the_space_that_a_compaction_frees(tmp_path, level, value_bytes, changes):
+def test_the_estimate_is_close_to_the_space_that_a_compaction_frees(tmp_path, value_bytes, changes):
     factory, history = FileFactory(tmp_path / "store.db"), History(Random(1), keys=50, sizes=(value_bytes,))
     factory.is_short_of_space = True
     with closing(Store.open(factory, OWNER)) as store:
-        write(store, history, level, changes)
+        write(store, history, changes)
         middle = history.revision
-        write(store, history, level, changes)
+        write(store, history, changes)
 
         for revision in (middle, history.revision):
             used_bytes, total_bytes = store.used_bytes, store.history.total_bytes
@@ -46,22 +42,21 @@ def test_the_estimate_is_close_to_the_space_that_a_compaction_frees(tmp_path, le
 
 
 @pytest.mark.scaled
-@each_layout
 @each_size
-def test_a_reopened_store_measures_the_same_size_despite_flushes(tmp_path, monkeypatch, level, value_bytes, changes):
+def test_a_reopened_store_measures_the_same_size_despite_flushes(tmp_path, monkeypatch, value_bytes, changes):
     def total_bytes(name, *, reopens):
         factory, history = FileFactory(tmp_path / name), History(Random(1), keys=50, sizes=(value_bytes,))
         store = Store.open(factory, OWNER)
-        write(store, history, level, changes)
+        write(store, history, changes)
         if reopens:
             store.close()
             store = Store.open(factory, OWNER)
-            assert store.is_measuring
+            assert store.garbage.is_measuring
         with closing(store):
             for _ in range(3):
-                write(store, history, level, changes, flushes=1)
-                store.measure()
-            while store.measure():
+                write(store, history, changes, flushes=1)
+                store.garbage.measure()
+            while store.garbage.measure():
                 pass
             return store.history.total_bytes
 
@@ -72,8 +67,8 @@ def test_a_reopened_store_measures_the_same_size_despite_flushes(tmp_path, monke
 def test_compacted_values_count_until_they_are_swept(tmp_path):
     history = History(Random(1), keys=50, sizes=(20_000,))
     with closing(Store.open(FileFactory(tmp_path / "store.db"), OWNER)) as store:
-        write(store, history, Level.INDEXED_STORE, 20)
-        while store.reclaim(history.revision, 128):
+        write(store, history, 20)
+        while store.garbage.reclaim(history.revision, 128):
             pass
         assert not store.history.parts
         assert store.history.total_bytes > store.used_bytes // 2
@@ -81,7 +76,7 @@ def test_compacted_values_count_until_they_are_swept(tmp_path):
 
 @pytest.mark.deep
 def test_merging_parts_keeps_the_total_and_never_makes_history_older():
-    sizes, random = HistorySizes(0, has_history=False, is_indexed=False), Random(1)
+    sizes, random = HistorySizes(0, has_history=False), Random(1)
     added = [HistoryPart(revision, random.choice((1, 100, 10_000))) for revision in range(1, 3 * PARTS_MAX)]
     for part in added:
         sizes.add([part])

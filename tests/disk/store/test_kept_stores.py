@@ -40,12 +40,7 @@ def test_a_kept_store_replaces_the_earlier_one_and_can_be_exported(tmp_path: Pat
     assert [tuple(record.values()) for record in records(tmp_path / "group-1.db.kept")] == [("key", "second", 2)]
 
 
-def test_the_export_lists_the_rows_of_the_earlier_layout(tmp_path: Path) -> None:
-    filled(tmp_path / "group-1.db", b"value")
-    assert list(records(tmp_path / "group-1.db")) == [{"key": "key", "value": "value", "mod_revision": 2}]
-
-
-def test_the_export_lists_the_current_rows_of_the_indexed_layout(tmp_path: Path) -> None:
+def test_the_export_lists_the_current_rows(tmp_path: Path) -> None:
     factory, with_tail = FileFactory(tmp_path / "group-1.db"), "x" * 5000 + "end"
     factory.thresholds = Thresholds(one_tier_rows=2)
     values = {b"deleted": b"", b"empty": b"", b"long": with_tail.encode(), b"replaced": b"old"}

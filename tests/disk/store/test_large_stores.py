@@ -27,9 +27,8 @@ def overwrite(store: Store, keys: list[bytes]) -> None:
 
 @pytest.mark.scaled
 @pytest.mark.parametrize("descending", [False, True])
-@pytest.mark.parametrize("tables", [queries.INDEXED, queries.CONVERTING])
-def test_a_scan_only_searches_its_tables_and_runs_no_subquery(tables, descending):
-    query = queries.rows(tables, "key >= x'00'", values=True, descending=descending)
+def test_a_scan_only_searches_its_tables_and_runs_no_subquery(descending):
+    query = queries.rows("key >= x'00'", values=True, descending=descending)
     with closing(filled(MemoryFactory())) as store:
         plan = {step.split()[0] for *_, step in store._reader.execute(f"EXPLAIN QUERY PLAN {query}")}
     assert plan == {"MERGE", "LEFT", "RIGHT", "SEARCH"}
@@ -91,12 +90,12 @@ def test_the_sweep_after_a_split_looks_for_compacted_values_only_if_that_is_due(
     with closing(filled(factory)) as store:
         overwrite(store, [b"%d" % number for number in range(4000, 4100)])
         for end in (b"58", b"5"):  # The second split restarts the sweep.
-            while store.delete_outside(b"", end, 2000):
+            while store.garbage.delete_outside(b"", end, 2000):
                 pass
-            assert store.sweep(3, b"", end, 10)
+            assert store.garbage.sweep(3, b"", end, 10)
         image = factory.serialize()
     with closing(Store.open(MemoryFactory(image), OWNER)) as store:
-        while store.sweep(3, b"", b"5", 500):
+        while store.garbage.sweep(3, b"", b"5", 500):
             pass
         assert store._reader.execute("SELECT count(*) FROM version").fetchone() == (values,)
         verify(store._reader, "store")

@@ -1,4 +1,4 @@
-"""A store gives the results of a simple model in both layouts, during a conversion and after each step of upkeep."""
+"""A store gives the results of a simple model after each step of upkeep."""
 
 import sqlite3
 from contextlib import closing
@@ -56,9 +56,8 @@ class Model:
                 lambda: self.flush(self.random.choice((0, 1, 2, 20))),
                 self.compact,
                 self.reopen,
-                lambda: self.store.convert(3),
-                lambda: self.store.reclaim(self.compacted, 2),
-                lambda: [self.store.sweep(self.compacted, b"", b"", 9) for _ in range(5)],
+                lambda: self.store.garbage.reclaim(self.compacted, 2),
+                lambda: [self.store.garbage.sweep(self.compacted, b"", b"", 9) for _ in range(5)],
             )
         )()
 
@@ -121,7 +120,9 @@ def table_rows(store, table):
 
 
 def clean_up(store, compacted, start=b"", end=b""):
-    while store.delete_outside(start, end, 5) | store.reclaim(compacted, 4) or store.sweep(compacted, start, end, 256):
+    while store.garbage.delete_outside(start, end, 5) | store.garbage.reclaim(compacted, 4) or store.garbage.sweep(
+        compacted, start, end, 256
+    ):
         pass
 
 
@@ -141,9 +142,9 @@ def model(factory):
 
 @pytest.mark.scaled
 @pytest.mark.parametrize("seed", quick_and_deep(range(2), range(2, 12)))
-def test_results_match_the_model_before_during_and_after_a_conversion(factory, seed, monkeypatch):
+def test_results_match_the_model_at_an_old_level_and_after_an_upgrade(factory, seed, monkeypatch):
     use_small_pages(monkeypatch)
-    model, states = Model(factory, seed, Level.WATCHES), set()
+    model = Model(factory, seed, Level.WATCHES)
     for number in range(90):
         if number in (0, 15):
             model.level = Level.INDEXED_STORE if number else model.level
@@ -151,13 +152,10 @@ def test_results_match_the_model_before_during_and_after_a_conversion(factory, s
         model.step()
         model.check(model.store)
         assert model.store.rows == len(model.history.rows)
-        states.add((model.store.level, model.store.is_converting))
-    assert len(states) == 3
     model.store.close()
 
 
-def test_a_new_store_has_the_indexed_layout_after_its_first_flush(model):
-    assert not model.store.is_converting
+def test_the_model_uses_both_tiers_of_the_index(model):
     assert table_rows(model.store, "kv") == 0 < min(table_rows(model.store, each) for each in ("recent", "settled"))
 
 
@@ -252,4 +250,4 @@ def test_other_damage_to_a_large_store_is_found_by_reads_and_by_the_scrub(model,
     with pytest.raises(DamagedStore):
         list(map(store.get, model.history.keys))
     with pytest.raises(DamagedStore):
-        list(iter(store.scrub, False))
+        list(iter(store.scrub.step, False))

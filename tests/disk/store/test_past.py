@@ -125,7 +125,7 @@ def test_compacted_versions_are_reclaimed_incrementally_and_others_are_kept(
         if history.random.random() < 0.3:
             compact = max(compact, history.random.choice(history.revisions))
             steps = 1
-            while store.reclaim(compact, blocks_max):
+            while store.garbage.reclaim(compact, blocks_max):
                 steps += 1
                 assert steps < 1000
             model.reclaim(compact, blocks_max)
@@ -142,10 +142,10 @@ def test_interrupted_reclamation_resumes_after_a_restart(factory: ConnectionFact
     history, store = History(Random(10)), Store.open(factory, OWNER)
     for _ in range(10):
         store.write(history.delta())
-    more = store.reclaim(history.revision, 1)
+    more = store.garbage.reclaim(history.revision, 1)
     again = restarted(store, factory)
     while more:
-        more = again.reclaim(history.revision, 1)
+        more = again.garbage.reclaim(history.revision, 1)
     assert past_of(again) == [] and again.past_rows == 0
     again.close()
 
@@ -159,10 +159,10 @@ def test_a_file_shrinks_while_it_is_open(tmp_path: Path) -> None:
     store.checkpoint()
     before = path.stat().st_size
     steps = 1
-    while store.reclaim(5000, 20):
+    while store.garbage.reclaim(5000, 20):
         steps += 1
     assert steps > 4000 / blocks.BLOCK_ROWS_MAX / 20
-    while store.trim(256):
+    while store.trimmer.trim(256):
         pass
     assert path.stat().st_size < before / 10
     store.close()

@@ -39,7 +39,7 @@ def scrubbing(factory=None):
 
 
 def finish(store):
-    while store.scrub():
+    while store.scrub.step():
         pass
 
 
@@ -201,7 +201,9 @@ def test_flushes_splits_and_sweeps_do_not_look_like_damage(tmp_path):
         assert next(steps) <= next(steps) < 1
 
         flush(store, history.delta(40))
-        while store.delete_outside(b"key 030", b"", 100) or store.sweep(history.revision, b"key 030", b"", 100):
+        while store.garbage.delete_outside(b"key 030", b"", 100) or store.garbage.sweep(
+            history.revision, b"key 030", b"", 100
+        ):
             pass
         assert list(steps)[-1] == 1
 
@@ -241,15 +243,15 @@ def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path,
     store, history = scrubbing(factory)
     with closing(store):
         replace_program(monkeypatch, ENDLESS_READER)
-        while not store.scrub_progress:
-            store.scrub()
+        while not store.scrub.progress:
+            store.scrub.step()
         flush(store, history.delta())
         assert not factory.save(store._writer)
 
         factory.is_short_of_space = "low disk" in cause
         factory.slack_allowed = 0
         if cause == "trim":
-            store.trim(1)
+            store.trimmer.trim(1)
         elif cause == "pin":
             store.pin().remove()
         elif cause == "long WAL":
@@ -261,9 +263,9 @@ def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path,
         assert factory.shrink(store._writer)
 
         with pytest.raises(VerificationInterrupted):
-            store.scrub()
+            store.scrub.step()
         assert store.is_scrubbing
-        monkeypatch.setattr(store._scrub, "_start", partial(verify_in_steps, store._writer, "store"))
+        monkeypatch.setattr(factory, "verify", partial(verify_in_steps, store._writer, "store"))
         finish(store)
 
 
@@ -280,7 +282,7 @@ def test_each_interrupted_scrub_doubles_the_limit_until_one_finishes():
     store, history = scrubbing(factory)
 
     def is_interrupted_by(wal_mib):
-        assert store.scrub()
+        assert store.scrub.step()
         factory.wal_size = wal_mib << 20
         for _ in range(2):  # Only the first flush ends the attempt.
             flush(store, history.delta())
@@ -303,8 +305,8 @@ def test_closing_a_store_ends_its_scrub(tmp_path, monkeypatch):
     store, _ = scrubbing(factory)
     replace_program(monkeypatch, ENDLESS_READER)
     with closing(store):
-        while not store.scrub_progress:
-            store.scrub()
+        while not store.scrub.progress:
+            store.scrub.step()
     assert factory.wal_size == 0
 
 

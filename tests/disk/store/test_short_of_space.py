@@ -30,10 +30,10 @@ def test_removing_garbage_from_the_middle_of_a_run_changes_no_readable_revision(
     store = Store.open(factory, SENDER)
     store.write(history.delta(150))
     expected, past_rows = readable(), store.past_rows
-    assert not store.reclaim(history.revisions[100], 128)
+    assert not store.garbage.reclaim(history.revisions[100], 128)
     assert store.past_rows == past_rows
     factory.is_short_of_space = True
-    while store.reclaim(history.revisions[100], 128):
+    while store.garbage.reclaim(history.revisions[100], 128):
         assert readable() == expected
     assert store.past_rows < past_rows // 2
     assert readable() == expected
@@ -53,7 +53,7 @@ def test_a_scan_of_changes_misses_none_if_its_run_is_repacked_between_two_steps(
         return found
 
     def repack():
-        while store.reclaim(after, 128):
+        while store.garbage.reclaim(after, 128):
             pass
 
     factory, history = FileFactory(tmp_path / "store.db"), History(Random(1), keys=40, sizes=(50,))

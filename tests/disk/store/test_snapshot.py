@@ -198,7 +198,6 @@ def test_image_with_a_damaged_schema_is_rejected(factories: Factories) -> None:
 def test_sent_and_received_snapshots_reach_the_disk_in_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One large sync would stall the syncs of the log, which shares the disk."""
     piece, sizes = 256 << 10, []
-    monkeypatch.setattr("ostraka_server.disk.store.factory.SYNC_BYTES", piece)
     monkeypatch.setattr("ostraka_server.disk.store.snapshot.SYNC_BYTES", piece)
     sender = FileFactory(tmp_path / "sender.db")
     store = Store.open(sender, SENDER)
@@ -226,7 +225,7 @@ def test_a_pinned_store_is_sent_as_it_was_while_writes_continue(tmp_path):
     pinned = theirs.pin()
     write(theirs, 6, a=b"2", b=b"2" * 50_000)
     assert theirs.checkpoint() == 6
-    theirs.trim(1000)
+    theirs.trimmer.trim(1000)
     slot, digest, image = snapshot = take(sender, pinned)
     verify_snapshot(sender, snapshot)
     assert sorted(each.name for each in tmp_path.iterdir()) == ["sender.db", "sender.db-shm", "sender.db-wal"]

@@ -36,13 +36,13 @@ def store(factory: FileFactory) -> Iterator[Store]:
     with closing(Store.open(factory, OWNER)) as store:
         store.write(Delta({}, [PastRow(*row, end) for end in (3, 4) for row in ROWS], {}, state(2)))
         store.write(Delta({row.key: row for row in ROWS}, (), {}, state(3)))
-        while store.reclaim(4, 128):
+        while store.garbage.reclaim(4, 128):
             pass
         yield store
 
 
 def trim(store: Store, pages_max: int = 64) -> None:
-    assert not all(store.trim(pages_max) for _ in range(100)), "trimming did not end"
+    assert not all(store.trimmer.trim(pages_max) for _ in range(100)), "trimming did not end"
 
 
 def rows_of(store: Store) -> list[Row]:
@@ -51,20 +51,12 @@ def rows_of(store: Store) -> list[Row]:
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("ordered", [False, True])
-@pytest.mark.parametrize("value_bytes", [128, 1000, 10_000])
-def test_space_amplification_of_the_inline_layout_is_below_the_target(value_bytes: int, ordered: bool) -> None:
-    result = store_space.measure(value_bytes, 1_500_000 // value_bytes, ordered=ordered, inline=True)
-    assert 1 < result.space < 2.5
-    assert 1 < result.history_space < 2.5
-
-
-@pytest.mark.deep
 @pytest.mark.parametrize("page_bytes", [4096, PAGE_BYTES])
 @pytest.mark.parametrize("value_bytes", [512, 1400, 2048, 2750, 3100, 4096, 6200, 12_300])
-def test_space_amplification_of_the_indexed_layout_is_low_for_every_value_size(value_bytes, page_bytes):
+def test_space_amplification_is_low_for_every_value_size(value_bytes, page_bytes):
     result = store_space.measure(value_bytes, 1_500_000 // value_bytes, page_bytes=page_bytes, ordered=False)
     assert 1 < result.space < 1.7
+    assert 1 < result.history_space < 2.5
     assert result.emptied_mb < 0.2
 
 
@@ -73,7 +65,6 @@ def test_space_amplification_of_the_indexed_layout_is_low_for_every_value_size(v
 def test_blocks_of_old_versions_fill_their_pages(factory: FileFactory, value_bytes: int) -> None:
     past = [PastRow(row.key, bytes(value_bytes), 2, 2, 1, 0, 3) for row in ROWS]
     with closing(Store.open(factory, OWNER)) as store:
-        store.write(Delta({}, (), {}, state(0)))  # The first flush creates the tables of the indexed layout.
         empty = store.used_bytes
         store.write(Delta({}, past, {}, state(1)))
         assert store.used_bytes - empty < 1.2 * len(past) * (40 + len(past[0].key) + value_bytes)
@@ -81,9 +72,9 @@ def test_blocks_of_old_versions_fill_their_pages(factory: FileFactory, value_byt
 
 @pytest.mark.deep
 def test_trimming_leaves_only_the_pages_in_use(factory: FileFactory, store: Store) -> None:
-    assert store.has_slack and factory.size > 3 * DATA_BYTES
+    assert store.trimmer.has_slack and factory.size > 3 * DATA_BYTES
     trim(store)
-    assert not store.has_slack
+    assert not store.trimmer.has_slack
     assert (factory.size, factory.wal_size) == (store.used_bytes, 0)
     assert factory.size < 1.3 * DATA_BYTES
     assert rows_of(store) == ROWS
@@ -93,12 +84,12 @@ def test_trimming_leaves_only_the_pages_in_use(factory: FileFactory, store: Stor
 def test_a_wal_file_is_truncated_although_nothing_was_deleted(factory: FileFactory) -> None:
     with closing(Store.open(factory, OWNER)) as store:
         store.write(Delta({row.key: row for row in ROWS}, (), {}, state(1)))
-        assert store.has_slack
+        assert store.trimmer.has_slack
         trim(store)
         assert factory.wal_size == 0
-        assert not store.reclaim(1, 1), "a transaction that writes nothing must cope with an empty WAL file"
+        assert not store.garbage.reclaim(1, 1), "a transaction that writes nothing must cope with an empty WAL file"
         store.write(Delta({ROWS[0].key: None}, (), {}, state(2)))
-        assert not store.has_slack, "a small flush is not worth the syncs"
+        assert not store.trimmer.has_slack, "a small flush is not worth the syncs"
         assert rows_of(store) == ROWS[1:]
 
 
@@ -106,7 +97,7 @@ def test_a_wal_file_is_truncated_although_nothing_was_deleted(factory: FileFacto
 def test_free_pages_that_an_earlier_process_left_are_returned(factory: FileFactory, store: Store) -> None:
     store.close()
     with closing(Store.open(factory, OWNER)) as reopened:
-        assert reopened.has_slack
+        assert reopened.trimmer.has_slack
         trim(reopened)
         assert factory.size < 1.3 * DATA_BYTES
 
@@ -121,12 +112,12 @@ def test_a_reader_postpones_trimming_and_the_files_do_not_grow_meanwhile(
     with store.scan(b"", None, values=True) as batches:
         first = next(batches)
         trim(store, 8)
-        assert not any(store.trim(8) for _ in range(100))
-        assert store.has_slack
+        assert not any(store.trimmer.trim(8) for _ in range(100))
+        assert store.trimmer.has_slack
         assert factory.size < before + 400_000
         assert [*first, *(row for rows in batches for row in rows)] == ROWS
     trim(store)
-    assert not store.has_slack
+    assert not store.trimmer.has_slack
 
 
 @pytest.mark.deep
@@ -134,7 +125,7 @@ def test_a_crash_during_any_step_of_trimming_loses_nothing(store: Store, tmp_pat
     assert store.checkpoint() == 3
     random, steps, more = Random(1), 0, True
     while more:
-        more, steps = store.trim(100), steps + 1
+        more, steps = store.trimmer.trim(100), steps + 1
         wal = (tmp_path / "s.db-wal").read_bytes()
         crashed = shutil.copyfile(tmp_path / "s.db", tmp_path / f"{steps}.db")
         if steps > 1:  # The first step restarts the WAL; until then, the WAL holds frames that were synced.
@@ -161,7 +152,7 @@ def test_a_full_disk_postpones_trimming_and_other_failures_are_raised(
     else:
         with pytest.raises(StoreError, match="injected"):
             trim(store)
-    assert store.has_slack
+    assert store.trimmer.has_slack
 
 
 @pytest.mark.deep
@@ -169,14 +160,14 @@ def test_trimming_ends_if_the_file_cannot_release_pages(factory: FileFactory, st
     store._writer.executescript("PRAGMA auto_vacuum = NONE; VACUUM")
     store.write(Delta(dict.fromkeys(row.key for row in ROWS), (), {}, state(4)))
     trim(store)
-    assert not store.has_slack and factory.wal_size == 0
+    assert not store.trimmer.has_slack and factory.wal_size == 0
 
 
 def test_removing_old_versions_does_not_write_their_size_again(factory: FileFactory) -> None:
     with closing(Store.open(factory, OWNER)) as store:
         store.write(Delta({}, [PastRow(*row, 3) for row in ROWS], {}, state(1)))
         trim(store)
-        assert not store.reclaim(3, 1000)
+        assert not store.garbage.reclaim(3, 1000)
         assert factory.wal_size < DATA_BYTES / 4
 
 
@@ -191,9 +182,7 @@ def test_a_flush_writes_to_no_file_but_the_wal(factory: FileFactory, store: Stor
 
 @pytest.mark.deep
 def test_the_benchmark_prints_a_row_for_each_value_size_and_page_size(capsys: pytest.CaptureFixture[str]) -> None:
-    store_space.main(
-        ["--inline", "--value-bytes", "1000", "--page-bytes", "4096", "8192", "--keys", "2400", "--shards", "2"]
-    )
+    store_space.main(["--value-bytes", "1000", "--page-bytes", "4096", "8192", "--keys", "2400", "--shards", "2"])
     _, _, *rows = (line.strip("| ").split(" | ") for line in capsys.readouterr().out.splitlines())
     assert [row[:2] for row in rows] == [["1000", "4096"], ["1000", "8192"]]
-    assert float(rows[0][2]) > 4 > 2 > float(rows[1][2])
+    assert all(1 < float(row[2]) < 2 for row in rows)

@@ -13,7 +13,6 @@ import pytest
 
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, blocks, copy_for_child, past, sweeping, versions
 from ostraka_server.disk.store.layout import SMALL_THRESHOLDS
-from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.values import END, MOD
 from tests.disk.store.histories import History
 from tests.machine.bases import stored_at
@@ -53,12 +52,11 @@ def read_all(read) -> list:
 class Shard:
     """The store of the keys in `[start, end)`, and a list of every version that has been written to it."""
 
-    def __init__(self, factory: MemoryFactory, owner: Owner, history: History, level: int) -> None:
+    def __init__(self, factory: MemoryFactory, owner: Owner, history: History) -> None:
         self.factory = factory
         self.owner = owner
         self.store = Store.open(factory, owner)
         self.history = history
-        self.level = level
         self.ended: list[tuple] = []
         self.start = b""
         self.end: bytes | None = None
@@ -67,7 +65,7 @@ class Shard:
     def flush(self, changes: int) -> None:
         delta = self.history.delta(changes)
         self.ended += map(tuple, delta.past)
-        self.store.write(delta._replace(state=delta.state._replace(level=self.level)))
+        self.store.write(delta)
 
     def halves(self, at: bytes) -> Iterator[Shard]:
         """Yield the child of a split at a key, and what remains of a copy of this shard."""
@@ -77,7 +75,7 @@ class Shard:
         child.replace(image)
 
         for factory, owner, start, end in (child, CHILD, at, None), (self._copy(), PARENT, b"", at):
-            half = Shard(factory, owner, deepcopy(self.history), self.level)
+            half = Shard(factory, owner, deepcopy(self.history))
             half.start = start
             half.end = end
             half.ended = [row for row in self.ended if half.has(row[0])]
@@ -92,9 +90,9 @@ class Shard:
     def clean_up(self) -> None:
         """Do all pending upkeep, and then reopen the store, which verifies its checksums and totals."""
         bounds = self.start, self.end or b""
-        while self.store.delete_outside(*bounds, 2) or self.store.convert(2) or self.store.reclaim(self.compacted, 2):
+        while self.store.garbage.delete_outside(*bounds, 2) or self.store.garbage.reclaim(self.compacted, 2):
             pass
-        while self.store.sweep(self.compacted, *bounds, 16):
+        while self.store.garbage.sweep(self.compacted, *bounds, 16):
             pass
 
         self.factory = self._copy()
@@ -131,27 +129,20 @@ class Shard:
         return factory_of(self.factory.serialize())
 
 
-def parent_with(layout: str, seed: int) -> Shard:
+def parent_with(seed: int) -> Shard:
     """Return a shard whose values are copied into the history, referenced by it, or divided between two tables."""
     history = History(Random(seed), sizes=(0, 5, 17, 2500, 5000))
     history.keys = KEYS
-    parent = Shard(factory_of(), PARENT, history, HIGHEST if layout == "indexed" else Level.WATCHES)
+    parent = Shard(factory_of(), PARENT, history)
     for changes in 20, 3, 14, 2, 4:
         parent.flush(changes)
-
-    if layout == "converting":
-        parent.level = HIGHEST
-        parent.flush(1)
-        parent.flush(1)
-    assert parent.store.is_converting == (layout == "converting")
     return parent
 
 
 @pytest.mark.scaled
 @pytest.mark.parametrize("seed", quick_and_deep([0], range(1, 6)))
-@pytest.mark.parametrize("layout", quick_and_deep(["indexed"], ["inline", "converting"]))
-def test_both_halves_together_have_exactly_the_history_of_the_parent(layout: str, seed: int) -> None:
-    parent = parent_with(layout, seed)
+def test_both_halves_together_have_exactly_the_history_of_the_parent(seed: int) -> None:
+    parent = parent_with(seed)
     with closing(parent.store):
         for at in sampled(SPLIT_KEYS):
             for half in parent.halves(at):

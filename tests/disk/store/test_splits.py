@@ -48,7 +48,7 @@ def test_only_the_rows_of_the_shard_are_left(start, end, left):
 def test_rows_are_deleted_in_bounded_steps(rows_max):
     store = filled()
     before = store.rows
-    store.delete_outside(b"m", b"", rows_max)
+    store.garbage.delete_outside(b"m", b"", rows_max)
     assert before - store.rows == min(rows_max, 4)
     delete_all_outside(store, b"m", b"", rows_max)
     assert keys_in(store) == [b"m", b"m\0", b"z", b"\xff\xff"]
@@ -147,9 +147,9 @@ def test_space_of_deleted_foreign_rows_is_returned_to_the_disk(tmp_path: Path):
     store = filled(factory, [b"a", *(b"z%04d" % number + bytes(400) for number in range(2000))])
     before = factory.size
     delete_all_outside(store, b"", b"m", rows_max=500)
-    while store.sweep(0, b"", b"m", 500):
+    while store.garbage.sweep(0, b"", b"m", 500):
         pass
-    while store.trim(256):
+    while store.trimmer.trim(256):
         pass
     assert factory.size < before / 10
     write(store, 6, [b"b"])

@@ -59,8 +59,8 @@ class Replica:
             self.flush_step()
 
     def reclaim(self, blocks_max=1000):
-        self.store.reclaim(self.machine.reclaimable_revision, blocks_max)
-        self.store.sweep(self.machine.reclaimable_revision, b"", b"", blocks_max)
+        self.store.garbage.reclaim(self.machine.reclaimable_revision, blocks_max)
+        self.store.garbage.sweep(self.machine.reclaimable_revision, b"", b"", blocks_max)
 
     def changes(self, after, start=b"\0", end=None, *, bytes_max=1 << 20):
         """Return all changes after a revision, with their previous rows."""

@@ -191,7 +191,7 @@ def test_a_replay_during_a_scrub_continues_by_key_at_the_gaps_that_a_split_has_l
     after = restarted.machine.revision
     restarted.put_all(KEYS[::2] + KEYS[1::2], b"new")
     restarted.flush()
-    while restarted.store.delete_outside(b"", b"c", 100) or restarted.store.sweep(0, b"", b"c", 100):
+    while restarted.store.garbage.delete_outside(b"", b"c", 100) or restarted.store.garbage.sweep(0, b"", b"c", 100):
         pass
 
     assert restarted.store.logged(b"", None, after, restarted.machine.revision, None) is None

@@ -16,7 +16,7 @@ from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.values import CHECKSUMS, EMPTY_STATE, Delta, Row, RowSum
 from tests.machine.mvcc.change_model import Replica, Workload, numbered
 
-LAYOUTS = pytest.mark.parametrize("level", [Level.ROW_HASHES, HIGHEST], ids=["inline", "indexed"])
+LEVELS = pytest.mark.parametrize("level", [Level.ROW_HASHES, HIGHEST], ids=["old level", "newest level"])
 
 
 def layers_with(rows, level=HIGHEST):
@@ -27,15 +27,15 @@ def layers_with(rows, level=HIGHEST):
 
 
 @pytest.mark.scaled
-@LAYOUTS
+@LEVELS
 @pytest.mark.parametrize("seed", range(4))
-def test_a_sum_equals_the_model_despite_writes_flushes_and_a_conversion_between_its_steps(monkeypatch, level, seed):
+def test_a_sum_equals_the_model_despite_writes_and_flushes_between_its_steps(monkeypatch, level, seed):
     monkeypatch.setattr(past, "RUN_ROWS_MAX", 16)
     monkeypatch.setattr(blocks, "BLOCK_ROWS_MAX", 2)
     random = Random(seed)
     replica = Replica(level=level)
     workload = Workload(random, replica, [key + b"\0\xff\xc3" * random.randrange(5) for key in numbered(30)])
-    events = [workload.write, replica.flush_step, replica.flush_step, lambda: replica.store.convert(1), tuple]
+    events = [workload.write, replica.flush_step, replica.flush_step, tuple]
 
     for turn in range(14):
         replica.level = level if turn < 7 else HIGHEST
@@ -63,7 +63,7 @@ def test_a_row_that_a_large_delete_has_not_read_keeps_its_value_and_its_lease():
     assert layers.sum_at(b"", None, 2)[0] == (2, sum_rows(rows))
 
 
-@LAYOUTS
+@LEVELS
 def test_the_highest_revisions_do_not_overflow(level):
     rows = [Row(key, key, 2**63 - 9, 2**63 - 2, 2**62) for key in numbered(20)]
     assert layers_with(rows, level).sum_at(b"", None, None)[0] == (20, sum_rows(rows))

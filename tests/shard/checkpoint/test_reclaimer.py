@@ -12,6 +12,7 @@ from ostraka_server.shard.checkpoint.reclaimer import (
     LOW_TRIM_INTERVAL_S,
     PAUSE_S,
     RETRY_S,
+    SCRUB_PAUSE_S,
     STEP_S,
     TRIM_INTERVAL_S,
     URGENT_BLOCKS_MIN,
@@ -37,11 +38,7 @@ class GarbageBase(DictBase):
         self.is_disk_full = False
         self.trims: list[int] = []
         """For each call of `trim`, the number of batches of garbage that were left."""
-        self.sweep_steps = self.conversion_steps = self.scrub_steps = 0
-
-    @property
-    def is_converting(self) -> bool:
-        return self.conversion_steps > 0
+        self.sweep_steps = self.scrub_steps = 0
 
     @property
     def is_scrubbing(self) -> bool:
@@ -51,18 +48,12 @@ class GarbageBase(DictBase):
         self.sweep_steps = max(0, self.sweep_steps - 1)
         return self.sweep_steps > 0
 
-    def convert(self, rows_max: int) -> bool:
-        if self.failure is not None:
-            raise self.failure
-        self.conversion_steps -= 1
-        return self.is_converting
-
-    def scrub(self) -> bool:
-        self.scrub_progress = None
+    def step(self) -> bool:
+        self.progress = None
         if self.failure is not None:
             raise self.failure
         self.scrub_steps -= 1
-        self.scrub_progress = 0.5 if self.is_scrubbing else None
+        self.progress = 0.5 if self.is_scrubbing else None
         return self.is_scrubbing
 
     @property
@@ -241,7 +232,7 @@ async def test_a_trim_waits_for_a_running_scrub_unless_the_disk_is_low(clock: Vi
     await clock.sleep(1.0)
     assert rig.base.has_slack
 
-    rig.reclaimer.conserve_space(is_low=True, is_full=False)
+    rig.reclaimer.conserve_space(is_low=True)
     await clock.sleep(1.0)
     assert not rig.base.has_slack
     await rig.stop()
@@ -349,7 +340,7 @@ async def test_a_sweep_is_reconsidered_after_a_flush_and_when_the_disk_becomes_f
         await clock.sleep(1.0)
         assert rig.base.sweep_steps == 0
         rig.base.sweep_steps = 3
-        rig.reclaimer.conserve_space(is_low=True, is_full=True)
+        rig.reclaimer.conserve_space(is_low=True)
         await clock.sleep(1.0)
         assert rig.base.sweep_steps == 0
         await rig.stop()
@@ -357,47 +348,31 @@ async def test_a_sweep_is_reconsidered_after_a_flush_and_when_the_disk_becomes_f
 
 @pytest.mark.parametrize("ending", ["finishes", "is closed", "is damaged"])
 @virtual_time
-async def test_the_replicas_of_a_node_are_converted_one_at_a_time(clock: VirtualClock, ending: str) -> None:
+async def test_the_replicas_of_a_node_are_scrubbed_one_at_a_time(clock: VirtualClock, ending: str) -> None:
     queue: list[Reclaimer] = []
     first, second = ReclaimedGroup(clock, queue), ReclaimedGroup(clock, queue)
-    first.base.conversion_steps = second.base.conversion_steps = 10
-    await clock.sleep(4.5 * PAUSE_S)
-    assert (first.base.conversion_steps, second.base.conversion_steps) == (5, 10)
-    assert first.reclaimer.conversion_waits_for == ""
-    assert second.reclaimer.conversion_waits_for == f"the store of group {first.group.id}"
+    first.base.scrub_steps = second.base.scrub_steps = 8
+    await clock.sleep(4.5 * SCRUB_PAUSE_S)
+    assert (first.base.scrub_steps, second.base.scrub_steps) == (3, 8)
     if ending == "is closed":
         await first.stop()
     elif ending == "is damaged":
         first.base.failure = DamagedStore("it", "gone")
     await clock.sleep(1.0)
-    assert not second.base.is_converting and not queue
+    assert not second.base.is_scrubbing and not queue
     await first.stop()
     await second.stop()
 
 
 @virtual_time
-async def test_a_full_disk_postpones_a_conversion_but_not_a_scrub(clock: VirtualClock) -> None:
-    rig = ReclaimedGroup(clock)
-    rig.base.conversion_steps = rig.base.scrub_steps = 3
-    rig.reclaimer.conserve_space(is_low=True, is_full=True)
-    await clock.sleep(1.0)
-    assert (rig.base.conversion_steps, rig.base.scrub_steps) == (3, 0)
-    assert rig.reclaimer.conversion_waits_for == "free disk space"
-    rig.reclaimer.conserve_space(is_low=True, is_full=False)
-    await clock.sleep(1.0)
-    assert not rig.base.is_converting and not rig.reclaimer.is_postponed
-    await rig.stop()
-
-
-@virtual_time
 async def test_a_step_that_finds_no_space_is_retried_and_does_not_stop_the_node(clock: VirtualClock) -> None:
     rig = ReclaimedGroup(clock)
-    rig.base.conversion_steps, rig.base.failure = 3, DiskFull("no space")
+    rig.base.slack_steps, rig.base.failure = 3, DiskFull("no space")
     await clock.sleep(2.5 * RETRY_S)
     assert rig.reclaimer.is_postponed and not rig.task.done() and rig.group.has_state
     rig.base.failure = None
     await clock.sleep(RETRY_S)
-    assert not rig.base.is_converting and not rig.reclaimer.is_postponed
+    assert not rig.base.has_slack and not rig.reclaimer.is_postponed
     await rig.stop()
 
 
@@ -411,7 +386,7 @@ async def test_a_low_disk_is_trimmed_before_a_long_sweep_has_ended(clock: Virtua
         await clock.sleep(1.0)
         assert rig.base.has_slack
 
-        rig.reclaimer.conserve_space(is_low=True, is_full=False)
+        rig.reclaimer.conserve_space(is_low=True)
         await clock.sleep(1.0)
         assert rig.base.sweep_steps > 0
         assert not rig.base.has_slack
@@ -424,7 +399,7 @@ async def test_a_low_disk_starts_with_large_steps_unless_one_has_found_no_space(
         set_reclaimable(patched, 7)
         rig = ReclaimedGroup(clock)
         rig.base.failure = DiskFull("no space")
-        rig.reclaimer.conserve_space(is_low=True, is_full=False)
+        rig.reclaimer.conserve_space(is_low=True)
         await clock.sleep(1.0)
         rig.base.failure = None
         await clock.sleep(RETRY_S + 1)

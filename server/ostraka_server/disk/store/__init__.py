@@ -7,6 +7,7 @@ from ostraka_server.disk.store.errors import (
     FileLost,
     ForeignStore,
     StoreError,
+    Unconverted,
     UnknownStore,
     VerificationInterrupted,
 )
@@ -45,6 +46,7 @@ __all__ = [
     "Store",
     "StoreConnections",
     "StoreError",
+    "Unconverted",
     "UnknownStore",
     "VerificationInterrupted",
     "check_sqlite",

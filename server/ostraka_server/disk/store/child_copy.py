@@ -99,10 +99,7 @@ class ChildCopy:
             connection = self._image.open()
             try:
                 self._source.attach(connection, halving.PARENT)
-                is_copied = halving.copy_from(connection, self._start, on_progress, self._source.name)
-                if not is_copied:
-                    self.abandon("the store has not been converted yet")
-                    return
+                halving.copy_from(connection, self._start, on_progress, self._source.name)
             finally:
                 self._image.close(connection)
             self._store = Store.open(self._source.factory_of(self._image), self._owner, verified=True)

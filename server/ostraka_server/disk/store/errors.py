@@ -53,6 +53,10 @@ class VerificationInterrupted(StoreError):
         self.why = why
 
 
+class Unconverted(StoreError):
+    """Raised if a store must open quickly, but first needs a conversion (`conversion.py`)."""
+
+
 class UnknownStore(StoreError):
     """Raised if a SQLite database is not an Ostraka store, or has a format that this release does not support."""
 

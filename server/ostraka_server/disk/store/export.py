@@ -14,14 +14,18 @@ from contextlib import closing
 from pathlib import Path
 
 from ostraka_server.disk.store import queries
+from ostraka_server.disk.store.checksums import COLUMNS
 
 
 def records(path: Path) -> Iterator[dict[str, object]]:
     """Yield the current rows of a store of any layout in key order. Raises sqlite3.Error if it cannot be read."""
     with closing(sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro", uri=True)) as connection:
-        is_indexed = connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'recent'").fetchone() is not None
-        tables = queries.CONVERTING if is_indexed else queries.INLINE
-        query = queries.rows(tables, "TRUE", values=True, descending=False)
+        # The table `kv` has the rows of releases 0.1 to 0.3 that have not been converted.
+        query = f"SELECT {COLUMNS} FROM kv"
+        if connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'recent'").fetchone():
+            query += f" UNION ALL {queries.rows('TRUE', values=True, descending=False)}"
+        else:
+            query += " ORDER BY key"
 
         for key, value, _, mod_revision, _, _, crc in connection.execute(query):
             if crc != queries.HIDDEN:

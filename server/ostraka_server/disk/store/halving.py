@@ -10,6 +10,7 @@ from typing import Final
 
 from ostraka_server.disk.store import key_index
 from ostraka_server.disk.store.checksums import Total
+from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.layout import HELD_WEIGHT, VERSION_WEIGHT, read_ledger, write_ledger
 from ostraka_server.disk.store.schema import read_state, write_state
 from ostraka_server.disk.store.statements import PROGRESS_INSTRUCTIONS, transaction
@@ -35,30 +36,26 @@ _COPY_CONDITIONS: Final = {
 
 def copy_from(
     connection: sqlite3.Connection, start: bytes, progress: Callable[[], bool | None], store_name: str
-) -> bool:
+) -> None:
     """Fill an empty database with the keys from `start` on, and detach the parent's store.
 
     The parent may be written meanwhile. `progress` is called periodically, and interrupts the copy by returning True.
-    Return False, without copying, if the parent still has rows in the inline layout. Raises DamagedStore,
-    sqlite3.Error.
+    Raises DamagedStore, sqlite3.Error.
     """
-    is_converted = _is_converted(connection, store_name)
-    if is_converted:
-        _format_like_parent(connection)
-        connection.set_progress_handler(progress, PROGRESS_INSTRUCTIONS)
-        with transaction(connection, "BEGIN"):
-            _copy(connection, start)
-            connection.set_progress_handler(progress, _READING_INSTRUCTIONS)
-            _subtract_the_rest(connection, start, store_name)
-        connection.set_progress_handler(None, 0)
+    _format_like_parent(connection)
+    connection.set_progress_handler(progress, PROGRESS_INSTRUCTIONS)
+    with transaction(connection, "BEGIN"):
+        _copy(connection, start)
+        connection.set_progress_handler(progress, _READING_INSTRUCTIONS)
+        _subtract_the_rest(connection, start, store_name)
+    connection.set_progress_handler(None, 0)
     connection.execute(f"DETACH {PARENT}")
-    return is_converted
 
 
-def size_bound(connection: sqlite3.Connection, start: bytes, store_name: str) -> int:
+def size_bound(connection: sqlite3.Connection, start: bytes) -> int:
     """Return an upper bound on the child's size: the attached parent's size, minus its rows before `start`.
 
-    Only the index and the history are read, not the current values. Raises DamagedStore, sqlite3.Error.
+    Only the index and the history are read, not the current values. Raises sqlite3.Error.
     """
     (pages,) = connection.execute(f"PRAGMA {PARENT}.page_count").fetchone()
     (free_pages,) = connection.execute(f"PRAGMA {PARENT}.freelist_count").fetchone()
@@ -69,20 +66,13 @@ def size_bound(connection: sqlite3.Connection, start: bytes, store_name: str) ->
         query = f"SELECT total({row_bytes}) FROM {PARENT}.{table} WHERE key < ? AND {condition}"
         return float(connection.execute(query, (start,)).fetchone()[0])
 
-    if _is_converted(connection, store_name):
-        # Each key is stored twice: in the index, and with its value.
-        current_row_bytes = f"size + 2 * length(key) + {key_index.ROW_BYTES}"
-        is_visible = f"key NOT IN (SELECT key FROM {PARENT}.recent)"
-        size -= bytes_before_start("recent", current_row_bytes)
-        size -= bytes_before_start("settled", current_row_bytes, is_visible)
-        size -= bytes_before_start("past", "length(block)")
+    # Each key is stored twice: in the index, and with its value.
+    current_row_bytes = f"size + 2 * length(key) + {key_index.ROW_BYTES}"
+    is_visible = f"key NOT IN (SELECT key FROM {PARENT}.recent)"
+    size -= bytes_before_start("recent", current_row_bytes)
+    size -= bytes_before_start("settled", current_row_bytes, is_visible)
+    size -= bytes_before_start("past", "length(block)")
     return max(0, int(size))
-
-
-def _is_converted(connection: sqlite3.Connection, store_name: str) -> bool:
-    """Return whether all rows of the parent have the indexed layout."""
-    ledger = read_ledger(connection, store_name, PARENT)
-    return ledger is not None and ledger.log_after is not None
 
 
 def _format_like_parent(connection: sqlite3.Connection) -> None:
@@ -115,7 +105,8 @@ def _subtract_the_rest(connection: sqlite3.Connection, start: bytes, store_name:
 
     # The ledger has been copied too, so it belongs to the same checkpoint as the rows.
     ledger = read_ledger(connection, store_name)
-    assert ledger is not None
+    if ledger is None:
+        raise DamagedStore(store_name, "the ledger is missing")
     key_index.add_to_ledger(ledger, key_index.summarize(connection, b"", start, store_name, PARENT), sign=-1)
     ledger.recent_rows -= total_left_behind("recent", rows="1", weight="0").rows
     ledger.held_sum -= total_left_behind("held", rows="1", weight=HELD_WEIGHT).crcs

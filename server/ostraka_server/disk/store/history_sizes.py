@@ -73,7 +73,7 @@ def _slices[T](rows: Sequence[T]) -> Iterator[Sequence[T]]:
 class HistorySizes:
     """The size of one store's history. Only the store's writer changes it, and any thread may read its attributes."""
 
-    def __init__(self, revision: int, *, has_history: bool, is_indexed: bool) -> None:
+    def __init__(self, revision: int, *, has_history: bool) -> None:
         """Create the estimate for a store that has been opened at `revision`."""
         self.parts: tuple[HistoryPart, ...] = ()
         """The history whose removal has not begun, oldest first."""
@@ -81,10 +81,9 @@ class HistorySizes:
         """The compacted history whose removal has begun, or waits for a sweep."""
         self._parts_bytes = 0
         self._opened_at = revision
-        self._is_indexed = is_indexed
         self._runs_through: int | None = revision if has_history else None
         """The highest run that may still have to be measured, or None if all have been."""
-        self._held_from: int | None = 0 if has_history and is_indexed else None
+        self._held_from: int | None = 0 if has_history else None
         """The id at which the measuring of the table `held` continues, or None if it has ended."""
 
     @property
@@ -131,9 +130,7 @@ class HistorySizes:
         if not self._needs_first_step:
             return
 
-        stale = []
-        if self._is_indexed:
-            stale = connection.execute("SELECT bucket, CAST(size AS INTEGER) FROM stale").fetchall()
+        stale = connection.execute("SELECT bucket, CAST(size AS INTEGER) FROM stale").fetchall()
         self._measure_runs(connection, self._opened_at)
         self.add(parts_of_stale(stale, self._opened_at))
 

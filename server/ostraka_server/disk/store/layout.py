@@ -1,6 +1,6 @@
-"""The tables of the indexed layout, their totals, and the thresholds of their upkeep. DESIGN.md explains the layout.
+"""The tables that hold a store's rows, their totals, and the thresholds of their upkeep. DESIGN.md explains the layout.
 
-The functions of this package that take a `Ledger` update it in place. `Store` saves it in the same transaction.
+The functions of this package that take a `Ledger` update it in place. `Transactions` saves it with the rows.
 """
 
 import json
@@ -197,11 +197,11 @@ class Ledger:
     """Whether that sweep also removes compacted values, and not only those of another shard."""
 
 
-def read_ledger(connection: sqlite3.Connection, store_name: str, schema: str = "main") -> Ledger | None:
-    """Return a store's ledger, or None if the store has the inline layout. Raises DamagedStore, sqlite3.Error."""
-    if connection.execute(f"SELECT 1 FROM {schema}.sqlite_schema WHERE name = 'ledger'").fetchone() is None:
+def read_ledger(connection: sqlite3.Connection, store_name: str) -> Ledger | None:
+    """Return a store's ledger, or None if no conversion has begun. Raises DamagedStore, sqlite3.Error."""
+    if connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'ledger'").fetchone() is None:
         return None
-    match connection.execute(f"SELECT crc, fields FROM {schema}.ledger").fetchall():
+    match connection.execute("SELECT crc, fields FROM ledger").fetchall():
         case [(crc, bytes(fields))] if crc == crc32(fields):
             return Ledger(*json.loads(fields))
     raise DamagedStore(store_name, "checksum mismatch in the ledger")

@@ -2,8 +2,8 @@
 
 To inspect the schema of a store, run `sqlite3 -readonly FILE .schema`.
 
-All formats have these tables, and feature level 11 adds those of `layout.py`. The format number is the shard's feature
-level, so a release that does not support the level rejects the store instead of ignoring unknown records.
+A store also has the tables of `layout.py`, which `conversion.py` adds to these. The format number is the shard's
+feature level, so a release that does not support the level rejects the store instead of ignoring unknown records.
 """
 
 import sqlite3
@@ -20,15 +20,19 @@ from ostraka_server.disk.store.statements import checked_total, placeholders
 from ostraka_server.levels import REMEDY, SUPPORTED, Level
 from ostraka_server.values import MachineState
 
-_FORMATS = frozenset(map(str, SUPPORTED))
+_CONVERTED = "-converted"
+"""Follows the number of a format below `Level.INDEXED_STORE` if rows are in the tables of `layout.py`.
+
+Releases 0.1 to 0.3 then reject the store. They would otherwise take it for an empty one.
+"""
+
+_FORMATS = {*map(str, SUPPORTED), *(f"{level}{_CONVERTED}" for level in SUPPORTED if level < Level.INDEXED_STORE)}
 
 # SQLite's `user_version` says whether the rows of a snapshot have yet to be compared with other replicas.
 _CONFIRMED = 0
 _UNCONFIRMED = 1
 
-# The value is the last column, so a read of only keys and revisions never touches the overflow pages of a long value.
-# `kv` is `WITHOUT ROWID`, because one B-tree makes flushes of random keys faster than a table and an index. In return,
-# long values make the tree deeper, and a count has to scan the rows.
+# `kv` has the rows of releases 0.1 to 0.3, and is empty once a store has been opened.
 # The values of `meta` are text, because a cluster id does not fit in SQLite's signed integers.
 _TABLES = (
     """
@@ -182,15 +186,18 @@ def installed_slot(connection: sqlite3.Connection) -> int:
 
 def level_of(connection: sqlite3.Connection) -> int:
     """Return the feature level (format version) of a validated store. Raises sqlite3.Error."""
-    return int(_meta(connection)["format"])
+    return int(_meta(connection)["format"].removesuffix(_CONVERTED))
 
 
-def raise_level(connection: sqlite3.Connection, level: int) -> None:
+def set_format(connection: sqlite3.Connection, level: int, ledger: layout.Ledger) -> None:
     """Set the store's format inside the current transaction. Raises sqlite3.Error.
 
     After the commit, only releases that support `level` can open the store.
     """
-    _change_meta(connection, format=level)
+    needs_mark = level < Level.INDEXED_STORE and ledger.next_id > layout.Ledger().next_id
+    new_format = f"{level}{_CONVERTED if needs_mark else ''}"
+    if _meta(connection)["format"] != new_format:
+        _change_meta(connection, format=new_format)
 
 
 def add_indexed_layout(connection: sqlite3.Connection) -> None:

@@ -1,4 +1,4 @@
-"""Runs a verification in a subprocess. A *scrub* is such a verification of a store that is in use."""
+"""Runs the verification of a store in a subprocess, for a scrub or a snapshot."""
 
 import os
 import subprocess
@@ -71,58 +71,3 @@ def _poll_lines(read_pipe: Callable[[], bytes | None]) -> Iterator[list[str]]:
     while (output := read_pipe()) != b"":
         # A non-blocking read returns None if there is no new output.
         yield [] if output is None else output.decode(errors="replace").splitlines()
-
-
-class Scrub:
-    """The checks that an open store has yet to pass, and the attempt in progress."""
-
-    def __init__(self, name: str, start: Callable[[Checks], Progress]) -> None:
-        self._name = name
-        self._start = start
-        self._attempt: Progress | None = None
-        self._needs_new_attempt = True
-        self._interruption = ""
-        """The reason why `interrupt` last ended an attempt."""
-        self.pending = Checks(0)
-        self.progress: float | None = None
-        """The share of the work that is done, or None during a step and if the next step starts an attempt."""
-
-    @property
-    def is_reading(self) -> bool:
-        """Whether an attempt is in progress, which holds a read transaction."""
-        return self._attempt is not None
-
-    def request(self, checks: Checks) -> None:
-        """Add checks, and make the next step start from the beginning. This does not block."""
-        self.pending |= checks
-        self._needs_new_attempt = True
-        self.progress = None
-
-    def step(self) -> None:
-        """Start or poll an attempt. Raises DamagedStore, VerificationInterrupted, StoreError."""
-        if self._needs_new_attempt:
-            self.interrupt("it was requested again")
-            self._attempt = self._start(self.pending)
-
-        # The attempt counts as ended until this step succeeds, so after any error the next step starts a new one.
-        attempt = self._attempt
-        self._attempt = None
-        self._needs_new_attempt = True
-        self.progress = None
-        if attempt is None:  # `interrupt` has ended the attempt since the last step.
-            raise VerificationInterrupted(self._name, self._interruption)
-
-        try:
-            self.progress = next(attempt)
-        except StopIteration:
-            self.pending = Checks(0)
-        else:
-            self._attempt = attempt
-            self._needs_new_attempt = False
-
-    def interrupt(self, why: str) -> None:
-        """End the attempt in progress, if any, and with it its read transaction. The next step reports that."""
-        if self._attempt is not None:
-            self._attempt.close()
-            self._attempt = None
-            self._interruption = why

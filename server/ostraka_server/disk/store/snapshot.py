@@ -3,15 +3,16 @@
 import hashlib
 import os
 import sqlite3
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple, Protocol
 
 from ostraka_server import file_system
 from ostraka_server.disk.held_directory import HeldDirectory
-from ostraka_server.disk.store import halving
+from ostraka_server.disk.store import conversion, halving
 from ostraka_server.disk.store.checksums import RECORD_COLUMNS, checked_record
 from ostraka_server.disk.store.errors import SQLITE_ERRORS, DamagedStore, FileLost, to_store_error, translating_errors
+from ostraka_server.disk.store.layout import Thresholds
 from ostraka_server.disk.store.schema import Owner, adopt, read_applied_slot
 from ostraka_server.disk.store.scrubbing import verify_file
 from ostraka_server.disk.store.verification import verify
@@ -72,9 +73,6 @@ class ImageSource(Protocol):
     def copy(self) -> Image:
         """Copy the store's committed content into a new temporary database. Raises sqlite3.Error, OSError."""
 
-    def copy_into(self, target: sqlite3.Connection) -> None:
-        """Copy the store's committed content into the empty database `target`. Raises sqlite3.Error."""
-
     def attach(self, target: sqlite3.Connection, schema: str) -> None:
         """Let the connection `target` read the store's committed content as `schema`. Raises sqlite3.Error."""
 
@@ -129,23 +127,20 @@ def child_bytes(source: ImageSource, start: bytes) -> int:
     """
     with translating_errors(source.name), closing(sqlite3.connect(":memory:", uri=True)) as connection:
         source.attach(connection, halving.PARENT)
-        return halving.size_bound(connection, start, source.name)
+        return halving.size_bound(connection, start)
 
 
 def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner, start: bytes = b"") -> None:
     """Create the store of a shard that was split from `group` at the key `start`, by copying into `image`.
 
-    `image` must be empty, and `owner` names the new shard. The source must not be written during the copy. Only a store
-    that has not been converted yet is copied completely. The rows are not verified during the copy, but when they are
-    read. Raises StoreError, OSError.
+    `image` must be empty, and `owner` names the new shard. The source must not be written during the copy. The rows
+    are not verified during the copy, but when they are read. Raises StoreError, OSError.
     """
     with translating_errors(image.name):
         connection = image.open()
         try:
             source.attach(connection, halving.PARENT)
-            is_copied = halving.copy_from(connection, start, PieceSyncer(image).sync_if_due, source.name)
-            if not is_copied:
-                source.copy_into(connection)
+            halving.copy_from(connection, start, PieceSyncer(image).sync_if_due, source.name)
             adopt(connection, image.name, owner, read_applied_slot(connection, image.name), group=group)
         finally:
             image.close(connection)
@@ -186,12 +181,12 @@ def digest_of(image: ReadableImage) -> bytes:
     return digest.digest()
 
 
-def complete(image: Image, digest: bytes, owner: Owner) -> bool:
-    """Durably make `owner` the owner of a received snapshot.
+def complete(image: Image, digest: bytes, owner: Owner, has_room: Callable[[int], bool] = lambda size: True) -> bool:
+    """Durably make `owner` the owner of a received snapshot, and convert any rows that its sender has not converted.
 
-    Return False, without changing it, if it does not match `digest`.
+    Return False, without changing it, if it does not match `digest`. `has_room` says whether it may grow by a size.
 
-    Raises ForeignStore for another cluster or group, UnknownStore for an unsupported format, and StoreError.
+    Raises ForeignStore for another cluster or group, UnknownStore for an unsupported format, DiskFull, and StoreError.
     """
     if digest_of(image) != digest:
         return False
@@ -200,6 +195,7 @@ def complete(image: Image, digest: bytes, owner: Owner) -> bool:
         connection = image.open()
         try:
             adopt(connection, image.name, owner, read_applied_slot(connection, image.name))
+            conversion.convert(connection, image.name, Thresholds(), has_room=has_room)
         finally:
             image.close(connection)
     image.sync()
@@ -260,7 +256,9 @@ class FileImage:
         verify_file(self.path)
 
     def remove(self) -> None:
-        self._directory.discard(self.path.name)
+        # After a crash or a full disk, SQLite would apply a leftover journal to the next file with this name.
+        for part in ("-shm", "-wal", "-journal", ""):
+            self._directory.discard(self.path.name + part)
 
     @contextmanager
     def _opened(self, flags: int) -> Iterator[int]:

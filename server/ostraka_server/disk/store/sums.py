@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from ostraka._protocol import row_sum
 from ostraka._protocol.row_sum import INNER_PRIME, OUTER_PRIME, WORD_BYTES
 from ostraka_server.disk.store.errors import DamagedStore
-from ostraka_server.disk.store.queries import Tables
+from ostraka_server.disk.store.queries import TIERS
 from ostraka_server.disk.store.statements import parts, placeholders, select_columns
 from ostraka_server.values import NO_LEASES, Bounds, LeaseIds, RowSum
 
@@ -32,7 +32,6 @@ class _Selection(NamedTuple):
 
 def sum_range(
     connection: sqlite3.Connection,
-    tables: Tables,
     bounds: Bounds,
     through: int | None,
     without: Sequence[bytes],
@@ -47,11 +46,10 @@ def sum_range(
             leases = NO_LEASES
 
     through = _LAST_REVISION if through is None else through
-    sources = (*tables, _HIDDEN) if "recent" in tables else tables
     total = RowSum()
     for condition, parameters, sign in _selections(bounds, without):
         where = f"{condition} AND mod_revision <= ?"
-        for source in sources:
+        for source in (*TIERS, _HIDDEN):
             part = _sum(connection, source, where, (*parameters, through), len(start), leases, store_name)
             total = total.plus(part, -sign if source == _HIDDEN else sign)
     return total
@@ -79,8 +77,7 @@ def _sum(
 ) -> RowSum:
     """Return the row sum of the matching rows of one table. Their keys are likely to have `key_bytes` bytes."""
     # This is the formula of `row_sum` in SQL. Both must give the same result.
-    created = "create_revision" if source == "kv" else "(mod_revision - age)"
-    numbers = " + ".join(f"{column} % {INNER_PRIME}" for column in (created, "mod_revision", "version"))
+    numbers = " + ".join(f"{column} % {INNER_PRIME}" for column in ("(mod_revision - age)", "mod_revision", "version"))
     mixed = f"(crc + value_crc + {numbers}) % {INNER_PRIME} * crc % {INNER_PRIME} * crc % {OUTER_PRIME}"
     rows = f"{source} WHERE {where}"
 

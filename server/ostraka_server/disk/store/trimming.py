@@ -1,8 +1,12 @@
 """Returns the space that a store no longer uses to the file system: free pages and the WAL file."""
 
 import sqlite3
+from contextlib import suppress
 
+from ostraka_server.disk.store.errors import DiskFull, translating_errors
 from ostraka_server.disk.store.factory import ConnectionFactory
+from ostraka_server.disk.store.scrub import Scrub
+from ostraka_server.disk.store.transactions import Transactions
 
 PAGES_MAX = 256
 """The maximum number of free SQLite pages that one transaction returns to the file system."""
@@ -17,25 +21,46 @@ _INCREMENTAL = 2
 """The value of `PRAGMA auto_vacuum` with which free pages can be released."""
 
 
-def slack_bytes(writer: sqlite3.Connection, factory: ConnectionFactory) -> int:
-    """Return the unused space in the store's files, or 0 if it is not worth trimming. Raises sqlite3.Error, OSError."""
-    needed_bytes = (_pragma(writer, "page_count") - _releasable_pages(writer)) * _pragma(writer, "page_size")
-    unused_bytes = max(factory.size - needed_bytes, factory.wal_size)
-    return unused_bytes if unused_bytes > factory.slack_allowed else 0
+class Trimmer:
+    """Measures the *slack* of one store, which is the unused space in its files, and returns it in steps."""
 
+    def __init__(self, factory: ConnectionFactory, transactions: Transactions, scrub: Scrub) -> None:
+        self._factory = factory
+        self._writer = transactions.connection
+        self._after_commit = transactions.after_commit
+        self._scrub = scrub
+        self.slack_bytes = 0
+        """The space that `trim` would return to the file system, or 0 if it is not worth trimming."""
 
-def trim(writer: sqlite3.Connection, factory: ConnectionFactory, pages_max: int) -> bool:
-    """Take one step of shrinking a store: release up to `pages_max` free pages, or truncate its files.
+    @property
+    def has_slack(self) -> bool:
+        """Whether `trim` has work to do."""
+        return self.slack_bytes > 0
 
-    Return False, instead of waiting, if a reader prevents the step.
+    def measure(self) -> None:
+        """Update `slack_bytes`. Call this after each commit. Raises sqlite3.Error, OSError."""
+        factory = self._factory
+        needed_pages = _pragma(self._writer, "page_count") - _releasable_pages(self._writer)
+        unused_bytes = max(factory.size - needed_pages * _pragma(self._writer, "page_size"), factory.wal_size)
+        self.slack_bytes = unused_bytes if unused_bytes > factory.slack_allowed else 0
 
-    Raises sqlite3.Error, OSError.
-    """
-    pages = min(_releasable_pages(writer), pages_max)
-    if pages and factory.wal_size < _WAL_BYTES:
-        _release_pages(writer, pages)
-        return True
-    return factory.shrink(writer)
+    def trim(self, pages_max: int) -> bool:
+        """Take one step: release up to `pages_max` free pages, or truncate the files.
+
+        Return whether another step should follow. If a full disk or a reader prevents the step, False is returned,
+        while `has_slack` stays set. This interrupts a scrub.
+        """
+        self._scrub.interrupt("the store must return its unused space: free some disk space")
+        with suppress(DiskFull), translating_errors(self._factory.name):
+            pages = min(_releasable_pages(self._writer), pages_max)
+            if pages and self._factory.wal_size < _WAL_BYTES:
+                _release_pages(self._writer, pages)
+                has_advanced = True
+            else:
+                has_advanced = self._factory.shrink(self._writer)
+            self._after_commit()
+            return has_advanced and self.has_slack
+        return False  # The disk is full.
 
 
 def _release_pages(connection: sqlite3.Connection, pages: int) -> None:

@@ -47,7 +47,7 @@ class Checks(Flag):
 def verify(connection: sqlite3.Connection, store_name: str, *, scrubs: bool = True) -> int:
     """Verify all checksums in a store, and return the last log slot that it includes.
 
-    Without `scrubs`, only the totals of the key index are checked, and the values of the indexed layout are not read.
+    Without `scrubs`, only the totals of the key index are checked, and the current values are not read.
     Pass False for a large store, because each step of this function keeps the values that it reads in memory.
     Raises DamagedStore, StoreError.
     """
@@ -68,7 +68,7 @@ def verify_in_steps(
             _verify_common_tables(connection, store_name)
         ledger = read_ledger(connection, store_name)
         if ledger is None:
-            if Checks.COMMON_TABLES not in checks:  # Only a store with the indexed layout is scrubbed.
+            if Checks.COMMON_TABLES not in checks:  # Only an open store is scrubbed, and it has been converted.
                 raise DamagedStore(store_name, "the ledger is missing")
             return
         if Checks.INDEX_TOTALS in checks:

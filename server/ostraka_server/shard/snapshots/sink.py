@@ -27,6 +27,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import partial
 from math import inf
 
 from ostraka._util.clock import Clock
@@ -504,10 +505,10 @@ class SnapshotSink:
 
     async def _verify(self, transfer: _Transfer) -> bool:
         """Verify the received file and prepare it for this replica. Return whether it can be installed."""
-        image = transfer.image
-        digest = transfer.offer.digest
+        offer = transfer.offer
+        work = partial(complete, transfer.image, offer.digest, self._owner, self._space.has_room_to_catch_up)
         try:
-            if await self._runners.copying(transfer.offer.size).run(lambda: complete(image, digest, self._owner)):
+            if await self._runners.copying(offer.size).run(work):
                 return True
             self._reject("the received data does not match the sender's digest")
         except StoreError as error:

@@ -50,7 +50,7 @@ def tamper(cluster: Cluster, host: Host, key: bytes, change, group: int = 1) -> 
     cluster.watch.expects_divergence = True
     hosted = host.up.replicas.hosted[group]
     overwrite(hosted.store._writer, key, change(hosted.group.machine.get(key)))
-    hosted.store._ledger = read_ledger(hosted.store._writer, "store")
+    hosted.store._transactions.ledger = read_ledger(hosted.store._writer, "store")
     hosted.store.checkpoint()
 
 

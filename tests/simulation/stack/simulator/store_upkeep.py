@@ -7,12 +7,13 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.disk.store import MemoryFactory, Store, conversion, key_index, sweeping
+from ostraka_server.disk.store import MemoryFactory, key_index, sweeping
 from ostraka_server.disk.store.layout import Ledger, Thresholds
+from ostraka_server.disk.store.scrub import Scrub
 from ostraka_server.shard.checkpoint import reclaimer
 from tests.simulation.stack.simulator.disk import Disk
 
-EVENTS = CONVERTED, MERGED, SWEPT, SCRUBBED = "rows converted", "rows merged", "rows swept", "scrub step"
+EVENTS = MERGED, SWEPT, SCRUBBED = "rows merged", "rows swept", "scrub step"
 
 
 def draw_thresholds(random: Random) -> Thresholds:
@@ -31,9 +32,9 @@ def draw_thresholds(random: Random) -> Thresholds:
 def varied_upkeep(random: Random, counts: Counter[str]) -> Iterator[None]:
     """Give all stores random thresholds within this context, and count the `EVENTS`.
 
-    Some runs have long pauses, so that requests and faults meet a store in the middle of a conversion or a sweep.
+    Some runs have long pauses, so that requests and faults meet a store in the middle of a sweep.
     """
-    scrub = Store.scrub
+    scrub = Scrub.step
 
     def counted_scrub(*arguments: Any) -> bool:
         counts[SCRUBBED] += 1
@@ -56,10 +57,9 @@ def varied_upkeep(random: Random, counts: Counter[str]) -> Iterator[None]:
             (sweeping, "GARBAGE_SHARE", random.choice((0.0, 0.0, 0.01, sweeping.GARBAGE_SHARE))),
             (reclaimer, "PAUSE_S", random.choice((reclaimer.PAUSE_S, 0.05))),
             (Disk, "scan_s", random.choice((0.02, 0.3, 1.0))),
-            (conversion, "move_first", counted(CONVERTED, conversion.move_first, "keys")),
             (key_index, "merge", counted(MERGED, key_index.merge, "recent_rows")),
             (sweeping, "step", counted(SWEPT, sweeping.step, "versions")),
-            (Store, "scrub", counted_scrub),
+            (Scrub, "step", counted_scrub),
         ):
             stack.enter_context(patch.object(owner, name, value))
         yield
