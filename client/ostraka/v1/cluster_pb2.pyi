@@ -602,17 +602,12 @@ class MembersResponse(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     UNIX_MS_FIELD_NUMBER: _builtins.int
     RESTORED_FROM_FIELD_NUMBER: _builtins.int
-    ORIGIN_FIELD_NUMBER: _builtins.int
     unix_ms: _builtins.int
     """The cluster's time in milliseconds since the Unix epoch, which is the median of the nodes' wall clocks. It is 0
     while the node cannot confirm it with other nodes.
     """
     restored_from: _builtins.int
     """The id of the cluster whose backup was restored into this one, or 0 unless such a restore has finished."""
-    origin: _builtins.int
-    """The id of the cluster from which this one descends through one or more restores, or 0 if it was not restored. It is
-    reported as soon as the restore has stored the backup's settings.
-    """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -624,11 +619,10 @@ class MembersResponse(_message.Message):
         members: _abc.Iterable[Global___Member] | None = ...,
         unix_ms: _builtins.int | None = ...,
         restored_from: _builtins.int = ...,
-        origin: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unix_ms", b"_unix_ms", "header", b"header", "unix_ms", b"unix_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unix_ms", b"_unix_ms", "header", b"header", "members", b"members", "origin", b"origin", "restored_from", b"restored_from", "unix_ms", b"unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unix_ms", b"_unix_ms", "header", b"header", "members", b"members", "restored_from", b"restored_from", "unix_ms", b"unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unix_ms: _TypeAlias = _typing.Literal["unix_ms"]  # noqa: Y015
     _WhichOneofArgType__unix_ms: _TypeAlias = _typing.Literal["_unix_ms", b"_unix_ms"]  # noqa: Y015
@@ -724,8 +718,13 @@ class ShardsResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     LAYOUT_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     layout: _builtins.int
     """The version of the shard layout."""
+    origin: _builtins.int
+    """The id of the cluster from which this one descends through one or more restores, or 0 if it was not restored. It is
+    reported as soon as the restore has stored the backup's settings.
+    """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -736,10 +735,11 @@ class ShardsResponse(_message.Message):
         header: _common_pb2.ResponseHeader | None = ...,
         layout: _builtins.int = ...,
         shards: _abc.Iterable[Global___Shard] | None = ...,
+        origin: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "layout", b"layout", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "layout", b"layout", "origin", b"origin", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

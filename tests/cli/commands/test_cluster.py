@@ -124,7 +124,7 @@ def test_transfer_leader(ostraka: Runner, client: FakeClient) -> None:
 
 
 def test_json_includes_every_field_of_a_message() -> None:
-    assert as_json(MembersResponse()) == {"members": [], "unix_ms": 0, "restored_from": "0" * 16, "origin": "0" * 16}
+    assert as_json(MembersResponse()) == {"members": [], "unix_ms": 0, "restored_from": "0000000000000000"}
     assert as_json(LeaseInfo(keys=[b"a", b"b"]))["keys"] == ["a", "b"]
     assert as_json(LeaseInfo(keys=[b"a", b"\xff"]))["keys_base64"] == ["YQ==", "/w=="]
     assert as_json(Shard(start=b"\xff")) == {

@@ -46,7 +46,7 @@ def members(session: Session) -> None:
     listed = [as_json(member) | _state_json(nodes.get(member.node)) for member in response.members]
     table = Table(MEMBER_COLUMNS, map(_member_row, response.members), breakable=())
     document = {"asked": response.header.node, **as_json(response), "members": listed}
-    del document["restored_from"], document["origin"]  # SDKs use these to follow a restore.
+    del document["restored_from"]  # The request has not asked for it.
     session.print(document, [table, *map(Note, notes(report))])
 
 
@@ -110,7 +110,9 @@ def shards(session: Session) -> None:
         hidden.append("MOVE")
 
     table = Table(SHARD_COLUMNS, rows, breakable=("FROM", "BEFORE"), hidden=hidden, optional=("ADDRESS", "HISTORY"))
-    session.print(as_json(response) | {"shards": listed}, [table, *_postponed_splits(statistics_by_shard)])
+    document = as_json(response) | {"shards": listed}
+    del document["origin"]  # SDKs use it to follow a restore.
+    session.print(document, [table, *_postponed_splits(statistics_by_shard)])
 
 
 def _postponed_splits(statistics_by_shard: dict[int, dict[str, Any]]) -> Iterator[Note]:
