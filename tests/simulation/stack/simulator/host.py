@@ -13,7 +13,6 @@ from typing import Any, cast
 
 from ostraka_server.api.etcd.grpc_port import CONVENTIONS, services_of
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
-from ostraka_server.api.grpc.metered_stream import serve_metered
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Config
@@ -30,6 +29,7 @@ from ostraka_server.peers.unary import HEALTH_CHECK
 from ostraka_server.shard.group import Group
 from ostraka_server.status.serving import Serving
 from ostraka_server.wire.replica_pb2 import Frame
+from tests.rigs.metered_stream import serve_metered
 from tests.simulation.clock import Clock, WallClock
 from tests.simulation.coverage import DEATH
 from tests.simulation.faults import Fault
