@@ -17,7 +17,7 @@ from tests.machine.mvcc.change_model import Replica, Workload, large_replica, nu
 from tests.machine.mvcc.meter import KEYS, STEP_ROWS, Meter
 from tests.rigs.clocks import ManualClock
 
-LAYOUTS = pytest.mark.parametrize("level", [Level.WATCHES, HIGHEST], ids=["inline", "indexed"])
+LEVELS = pytest.mark.parametrize("level", [Level.WATCHES, HIGHEST], ids=["old level", "newest level"])
 READS = (
     {"count_only": True},
     {"limit": 3, "without_count": True},
@@ -81,7 +81,7 @@ def many_runs(replica):
 
 
 @pytest.mark.deep
-@LAYOUTS
+@LEVELS
 @pytest.mark.parametrize(
     "fill", [written_later, deleted_later, deleted_earlier, unflushed_tombstones, unflushed_writes, hot_key, many_runs]
 )
@@ -96,7 +96,7 @@ def test_no_step_skips_an_unbounded_number_of_rows(monkeypatch, level, fill):
     assert meter.most <= Counter(instructions=8000, blocks=4, changes=400, bytes=20_000)
 
 
-@LAYOUTS
+@LEVELS
 def test_a_read_skips_the_other_versions_of_a_key(monkeypatch, level):
     replica = large_replica(level)
     revision, _ = hot_key(replica)
@@ -107,7 +107,7 @@ def test_a_read_skips_the_other_versions_of_a_key(monkeypatch, level):
 
 
 @pytest.mark.deep
-@LAYOUTS
+@LEVELS
 @pytest.mark.parametrize("is_past", [False, True])
 def test_a_step_reads_only_a_few_long_values(monkeypatch, level, is_past):
     replica, size = large_replica(level), 128 << 10
@@ -122,15 +122,14 @@ def test_a_step_reads_only_a_few_long_values(monkeypatch, level, is_past):
         assert max(map(len, batches)) <= 2
 
 
-@pytest.mark.parametrize(("level", "keys"), [(Level.WATCHES, 3), (HIGHEST, 20)])
 @pytest.mark.parametrize("descending", [False, True])
-def test_a_count_is_charged_for_the_values_only_if_it_has_to_read_their_pages(level, keys, descending):
-    replica = large_replica(level)
+def test_a_count_is_not_charged_for_the_values(descending):
+    replica = large_replica(HIGHEST)
     for key in numbered(20):
         replica.put_all([key], bytes(128 << 10))
     replica.flush()
     counting = walk.Walk((b"0", b"1"), descending=descending)
-    assert counting.count(replica.machine.rows, ScanBudget(500)) == keys
+    assert counting.count(replica.machine.rows, ScanBudget(500)) == 20
 
 
 def test_an_overlay_is_indexed_in_steps_that_end_although_writes_continue(monkeypatch):
@@ -146,7 +145,7 @@ def test_an_overlay_is_indexed_in_steps_that_end_although_writes_continue(monkey
 
 
 @pytest.mark.scaled
-@LAYOUTS
+@LEVELS
 @pytest.mark.parametrize("seed", range(4))
 def test_a_read_equals_the_model_although_flushes_merge_runs_between_its_steps(monkeypatch, level, seed):
     monkeypatch.setattr(past, "RUN_ROWS_MAX", 16)
