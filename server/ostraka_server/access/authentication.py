@@ -1,4 +1,4 @@
-"""Finds the user that a client's credentials prove. `guard.py` decides what that user may do."""
+"""Finds the user that a client's credentials prove. `authorization.py` decides what that user may do."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -82,7 +82,7 @@ class Authenticator:
         self._admin_token = admin_token
         self._passwords = passwords
         self._clock = clock
-        self._wall = wall
+        self.wall = wall
         self._etcd_root_is_admin = etcd_root_is_admin
         self._identities: dict[tuple[str, bool], Identity] = {}
         """The users of `_policy` who have called, by their name and by whether a setting makes them admins."""
@@ -120,7 +120,7 @@ class Authenticator:
         if found is None:
             return Authentication(identity=None, problem=_UNKNOWN_TOKEN)
         expires_ms = found.token.expires_unix_ms
-        if 0 < expires_ms <= self._wall.unix_ms():
+        if 0 < expires_ms <= self.wall.unix_ms():
             # The result is not reused, because the clock may be set back.
             return Authentication(
                 identity=None, expires_ms=_ALWAYS_EXPIRED_MS, problem=_EXPIRED_TOKEN, expired_user=found.user.name

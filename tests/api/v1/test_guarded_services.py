@@ -17,7 +17,8 @@ from ostraka.v1.kv_pb2 import PutRequest
 from ostraka.v1.lease_pb2 import RenewRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, LocksRequest
 from ostraka.v1.watch_pb2 import WatchRequest
-from ostraka_server.access.guard import NODE, PUSH_BACK_S, acting_as
+from ostraka_server.access.guard import NODE, acting_as
+from ostraka_server.access.metering import PUSH_BACK_S
 from ostraka_server.access.policy import Policy
 from ostraka_server.admin.status import status
 from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService

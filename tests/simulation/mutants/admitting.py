@@ -6,6 +6,7 @@ from unittest.mock import patch
 from ostraka_server.access.freshness import Freshness
 from ostraka_server.access.guard import ClientCaller
 from ostraka_server.access.policy import Policy
+from ostraka_server.access.principal import Principal
 from ostraka_server.access.source import PolicySource
 from tests.simulation.mutants.mutant import Patches
 
@@ -39,19 +40,19 @@ def long_poll_not_rechecked() -> Patches:
 
 def stream_keeps_identity() -> Patches:
     """The caller of a stream is identified only once."""
-    original = ClientCaller._identify
-    yield patch.object(ClientCaller, "_identify", lambda self: self._identity or original(self))
+    original = Principal.identify
+    yield patch.object(Principal, "identify", lambda self: self.identity or original(self))
 
 
 def expiry_ignored_on_streams() -> Patches:
     """A caller is identified again when the policy changes, but not when its token expires."""
-    original = ClientCaller._identify
+    original = Principal.identify
 
-    def identify(self: ClientCaller) -> Any:
+    def identify(self: Principal) -> Any:
         self._expires_ms = 0
         return original(self)
 
-    yield patch.object(ClientCaller, "_identify", identify)
+    yield patch.object(Principal, "identify", identify)
 
 
 def rights_outlive_their_role() -> Patches:
