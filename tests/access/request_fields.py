@@ -154,6 +154,7 @@ _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "RestoreResetRequest": "key run backup previous_run",
     "RestoreSettingsRequest": "run settings forwarded author",
     "KeyValue": "key value create_revision mod_revision version lease",
+    "FormRequest": "mode admin_token_hash",
     "StatusRequest": "samples",
     "TransferLeaderRequest": "shard node forwarded",
     "SplitRequest": "key shard forwarded",

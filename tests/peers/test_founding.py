@@ -9,21 +9,12 @@ import pytest
 from ostraka._protocol.health.verdict import verdict_without_survey
 from ostraka.aio import Client
 from ostraka.errors import ChangeRejected, NodeNotReady, OstrakaError, Retryable
-from ostraka_server.config import Address, Member
+from ostraka_server.config import Address
 from ostraka_server.levels import HIGHEST, MINIMUM
 from ostraka_server.paxos.formation import FormationStage
-from tests.peers.whole_nodes import readyz, scenario
-from tests.simulation.stack.checkers.observer import Watch
+from tests.peers.whole_nodes import founders, readyz, scenario, stages
 from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.host import Host
-
-
-def founders(cluster: Cluster, names: str = "abc", **others: Any) -> list[Host]:
-    """Start empty nodes that list each other in `members`."""
-    cluster.watch = Watch(cluster.trace)  # The checkers follow one cluster.
-    members = tuple(Member(name, Address(name, 2), Address(name, 1)) for name in names)
-    settings = {"members": members, "join": (), **others}
-    return [cluster.join(name, **settings) for name in names]
 
 
 def client_of(cluster: Cluster, host: Host) -> Client:
@@ -33,10 +24,6 @@ def client_of(cluster: Cluster, host: Host) -> Client:
 def wiped(cluster: Cluster, host: Host, /, **settings: Any) -> Host:
     """Start a node with the same configuration and an empty data directory."""
     return cluster.wipe(host, **{"members": host.config.members, "join": host.config.join, **settings})
-
-
-def stages(hosts: list[Host]) -> set[FormationStage]:
-    return {host.up.node.handshake.announcement.stage for host in hosts}
 
 
 def cluster_ids(hosts: list[Host]) -> set[int]:

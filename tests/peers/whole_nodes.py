@@ -6,8 +6,11 @@ from typing import Any
 from ostraka._transport import STATUS, TransportError
 from ostraka.v1.cluster_pb2 import StatusResponse
 from ostraka.v1.exchange_pb2 import Error
+from ostraka_server.config import Address, Member
+from ostraka_server.paxos.formation import FormationStage
 from ostraka_server.status.overview import Overview
 from ostraka_server.status.readiness import node_problems
+from tests.simulation.stack.checkers.observer import Watch
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host
 
@@ -23,6 +26,18 @@ def scenario(test: Any) -> Any:
         run(prepared)
 
     return wrapper
+
+
+def founders(cluster: Cluster, names: str = "abc", **others: Any) -> list[Host]:
+    """Start empty nodes that list each other in `members`."""
+    cluster.watch = Watch(cluster.trace)  # The checkers follow one cluster.
+    members = tuple(Member(name, Address(name, 2), Address(name, 1)) for name in names)
+    settings = {"members": members, "join": (), **others}
+    return [cluster.join(name, **settings) for name in names]
+
+
+def stages(hosts: list[Host]) -> set[FormationStage]:
+    return {host.up.node.handshake.announcement.stage for host in hosts}
 
 
 def readyz(host: Host) -> str:

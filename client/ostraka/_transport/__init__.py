@@ -132,6 +132,9 @@ class Method[Response: Message]:
 
 
 INIT: Final = Method("/ostraka.v1.Cluster/Init", InitResponse)
+FORM: Final = Method("/ostraka.v1.Cluster/Form", InitResponse)
+FORMING: Final = frozenset((INIT.path, FORM.path))
+"""The paths of the RPCs that form a cluster, which a node therefore serves before it has one."""
 STATUS: Final = Method("/ostraka.v1.Cluster/Status", StatusResponse)
 MEMBERS: Final = Method("/ostraka.v1.Cluster/Members", MembersResponse)
 SHARDS: Final = Method("/ostraka.v1.Cluster/Shards", ShardsResponse)

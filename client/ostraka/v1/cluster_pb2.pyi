@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from ostraka.v1 import access_pb2 as _access_pb2
 from ostraka.v1 import common_pb2 as _common_pb2
 import builtins as _builtins
 import sys
@@ -19,6 +20,36 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+@_typing.final
+class FormRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODE_FIELD_NUMBER: _builtins.int
+    ADMIN_TOKEN_HASH_FIELD_NUMBER: _builtins.int
+    mode: _access_pb2.AccessMode.ValueType
+    """The mode of access control. The default is ACCESS_ON if the called node requires TLS and serves other hosts, and
+    otherwise ACCESS_OFF. In the other two modes, the caller's client certificate becomes the first admin.
+    """
+    admin_token_hash: _builtins.bytes
+    """The SHA-256 hash of a token for the first admin. It is used only if the caller has no client certificate, has the
+    certificate of a node, or has sent a token.
+    """
+    def __init__(
+        self,
+        *,
+        mode: _access_pb2.AccessMode.ValueType | None = ...,
+        admin_token_hash: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_mode", b"_mode", "mode", b"mode"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mode", b"_mode", "admin_token_hash", b"admin_token_hash", "mode", b"mode"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__mode: _TypeAlias = _typing.Literal["mode"]  # noqa: Y015
+    _WhichOneofArgType__mode: _TypeAlias = _typing.Literal["_mode", b"_mode"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mode) -> _WhichOneofReturnType__mode | None: ...
+
+Global___FormRequest: _TypeAlias = FormRequest  # noqa: Y015
 
 @_typing.final
 class InitRequest(_message.Message):
@@ -42,8 +73,17 @@ class InitResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     CHANGED_FIELD_NUMBER: _builtins.int
     FOUNDERS_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    ADMIN_FIELD_NUMBER: _builtins.int
+    NEEDS_ADMIN_TOKEN_FIELD_NUMBER: _builtins.int
     changed: _builtins.bool
     """False if the cluster had been formed before the call."""
+    mode: _access_pb2.AccessMode.ValueType
+    """The cluster's mode of access control."""
+    admin: _builtins.str
+    """The name of the first admin, if the cluster was formed with this request's certificate or token."""
+    needs_admin_token: _builtins.bool
+    """True if nothing was formed, because the request needs `admin_token_hash`."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -56,10 +96,13 @@ class InitResponse(_message.Message):
         header: _common_pb2.ResponseHeader | None = ...,
         changed: _builtins.bool = ...,
         founders: _abc.Iterable[_builtins.str] | None = ...,
+        mode: _access_pb2.AccessMode.ValueType = ...,
+        admin: _builtins.str = ...,
+        needs_admin_token: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "founders", b"founders", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "changed", b"changed", "founders", b"founders", "header", b"header", "mode", b"mode", "needs_admin_token", b"needs_admin_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -37,6 +37,11 @@ class ClusterStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.Form = channel.unary_unary(
+                '/ostraka.v1.Cluster/Form',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.FormRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.InitResponse.FromString,
+                _registered_method=True)
         self.Init = channel.unary_unary(
                 '/ostraka.v1.Cluster/Init',
                 request_serializer=ostraka_dot_v1_dot_cluster__pb2.InitRequest.SerializeToString,
@@ -138,10 +143,17 @@ class ClusterServicer:
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call.
     """
 
-    def Init(self, request, context):
+    def Form(self, request, context):
         """Forms a new cluster of the nodes in the setting `members`, which wait for this call if they also have `join`. It
         returns once the cluster is formed, and fails if only some of these nodes belong to a cluster. Repeating it changes
-        nothing.
+        nothing. Unless access control stays off, the cluster serves nobody until it has its first admin and its mode.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Init(self, request, context):
+        """Does the same as Form with the mode ACCESS_OFF.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -286,6 +298,11 @@ class ClusterServicer:
 
 def add_ClusterServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'Form': grpc.unary_unary_rpc_method_handler(
+                    servicer.Form,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.FormRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.InitResponse.SerializeToString,
+            ),
             'Init': grpc.unary_unary_rpc_method_handler(
                     servicer.Init,
                     request_deserializer=ostraka_dot_v1_dot_cluster__pb2.InitRequest.FromString,
@@ -392,6 +409,33 @@ def add_ClusterServicer_to_server(servicer, server):
 class Cluster:
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call.
     """
+
+    @staticmethod
+    def Form(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/Form',
+            ostraka_dot_v1_dot_cluster__pb2.FormRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.InitResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def Init(request,

@@ -35,11 +35,13 @@ class ClusterStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ClusterAsyncStub: ...
-    Init: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.InitRequest, _cluster_pb2.InitResponse]
+    Form: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.FormRequest, _cluster_pb2.InitResponse]
     """Forms a new cluster of the nodes in the setting `members`, which wait for this call if they also have `join`. It
     returns once the cluster is formed, and fails if only some of these nodes belong to a cluster. Repeating it changes
-    nothing.
+    nothing. Unless access control stays off, the cluster serves nobody until it has its first admin and its mode.
     """
+    Init: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.InitRequest, _cluster_pb2.InitResponse]
+    """Does the same as Form with the mode ACCESS_OFF."""
     Status: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.StatusRequest, _cluster_pb2.StatusResponse]
     """Returns the status of the node and of each of its replicas."""
     Members: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.MembersRequest, _cluster_pb2.MembersResponse]
@@ -98,11 +100,13 @@ class ClusterAsyncStub(ClusterStub):
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    Init: _aio.UnaryUnaryMultiCallable[_cluster_pb2.InitRequest, _cluster_pb2.InitResponse]  # type: ignore[assignment]
+    Form: _aio.UnaryUnaryMultiCallable[_cluster_pb2.FormRequest, _cluster_pb2.InitResponse]  # type: ignore[assignment]
     """Forms a new cluster of the nodes in the setting `members`, which wait for this call if they also have `join`. It
     returns once the cluster is formed, and fails if only some of these nodes belong to a cluster. Repeating it changes
-    nothing.
+    nothing. Unless access control stays off, the cluster serves nobody until it has its first admin and its mode.
     """
+    Init: _aio.UnaryUnaryMultiCallable[_cluster_pb2.InitRequest, _cluster_pb2.InitResponse]  # type: ignore[assignment]
+    """Does the same as Form with the mode ACCESS_OFF."""
     Status: _aio.UnaryUnaryMultiCallable[_cluster_pb2.StatusRequest, _cluster_pb2.StatusResponse]  # type: ignore[assignment]
     """Returns the status of the node and of each of its replicas."""
     Members: _aio.UnaryUnaryMultiCallable[_cluster_pb2.MembersRequest, _cluster_pb2.MembersResponse]  # type: ignore[assignment]
@@ -160,15 +164,23 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call."""
 
     @_abc_1.abstractmethod
+    def Form(
+        self,
+        request: _cluster_pb2.FormRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.InitResponse, _abc.Awaitable[_cluster_pb2.InitResponse]]:
+        """Forms a new cluster of the nodes in the setting `members`, which wait for this call if they also have `join`. It
+        returns once the cluster is formed, and fails if only some of these nodes belong to a cluster. Repeating it changes
+        nothing. Unless access control stays off, the cluster serves nobody until it has its first admin and its mode.
+        """
+
+    @_abc_1.abstractmethod
     def Init(
         self,
         request: _cluster_pb2.InitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.InitResponse, _abc.Awaitable[_cluster_pb2.InitResponse]]:
-        """Forms a new cluster of the nodes in the setting `members`, which wait for this call if they also have `join`. It
-        returns once the cluster is formed, and fails if only some of these nodes belong to a cluster. Repeating it changes
-        nothing.
-        """
+        """Does the same as Form with the mode ACCESS_OFF."""
 
     @_abc_1.abstractmethod
     def Status(

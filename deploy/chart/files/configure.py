@@ -141,8 +141,8 @@ class Setup:
             self._step("Applying the value preferLeaders", lambda client: prefer_leaders(client, zones))
 
     def _form(self, client: Client) -> None:
-        client.init_cluster()
-        apply_access(client, **self._access)  # A pod that stays pending must not leave access control off.
+        client.init_cluster(access=self._access["mode"])
+        apply_access(client, **self._access)  # A pod that stays pending must not leave the applications without users.
 
     def _confirm_members(self) -> None:
         pods = self._stateful_set.pods()

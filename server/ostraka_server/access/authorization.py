@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Any, Final
 
+from ostraka._transport import FORMING
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ADMIN, BACKUP
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access import denials
@@ -23,7 +24,7 @@ from ostraka_server.access.text import show
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import COMPACT
 
-_BEFORE_FORMATION: Final = frozenset(f"/ostraka.v1.Cluster/{name}" for name in ("Init", "Status", "Members"))
+_BEFORE_FORMATION: Final = FORMING | {"/ostraka.v1.Cluster/Status", "/ostraka.v1.Cluster/Members"}
 """The RPCs that a node serves before it has any policy. They form a cluster, or show why the node is not in one."""
 
 _RECOVERY: Final = frozenset({"/ostraka.v1.Recovery/Recover", "/ostraka.v1.Recovery/Inspect"})

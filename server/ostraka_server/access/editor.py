@@ -40,6 +40,9 @@ CONFIRM_S_MAX: Final = 5.0
 
 REPAIR_TIMEOUT_S: Final = 5.0
 
+CHARTER_POLL_S: Final = 0.05
+"""How often a node of a new cluster checks whether it leads the system group, and must store the first policy."""
+
 ETCD_BYTES_MAX: Final = POLICY_BYTES_MAX * 7 // 8
 """The size up to which etcd's API may grow the policy. The rest lets admins create tokens in any case."""
 
@@ -93,7 +96,8 @@ class PolicyEditor:
         self._writing = asyncio.Lock()  # Concurrent changes would otherwise fail each other's comparison.
 
     async def run(self) -> None:
-        """Repair the stored policy whenever this node leads the system group, until cancelled."""
+        """Store the first policy and repair later ones, whenever this node leads the system group, until cancelled."""
+        await self._follow_charter()
         lifetimes = Lifetimes()
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
@@ -106,6 +110,29 @@ class PolicyEditor:
                 async with self._writing:
                     with suppress(RequestFailed):  # The next round tries again.
                         await self._repair(overdue, self._clock.now() + REPAIR_TIMEOUT_S)
+
+    async def _follow_charter(self) -> None:
+        """Return once a node has stored the policy of the cluster's charter, if that has one."""
+        charter = self._source.charter
+        while charter is not None and not charter.awaits_restore and self._source.is_closed:
+            if self._system.group.leads:
+                with suppress(RequestFailed):  # The next round tries again.
+                    deadline = self._clock.now() + REPAIR_TIMEOUT_S
+                    await self.store_first_policy(lambda draft: draft.apply(charter.changes), deadline, from_init=True)
+            await self._clock.sleep(CHARTER_POLL_S)
+
+    async def store_first_policy(self, edit: Edit, deadline: float, *, from_init: bool = False) -> None:
+        """Store version 1, even if it is empty, unless a policy exists. This opens a cluster that has a charter."""
+        async with self._writing:
+            revision = await self._load_or_recover(deadline)
+            stored = self._source.stored
+            if not stored.policy.version:
+                draft = Draft(stored.policy, self._wall.unix_ms())
+                await self._source.in_thread(partial(edit, draft))
+                pages = stored.changed_pages(draft)
+                head = stored.next_head(draft, 1, pages)
+                head.mode_from_init = from_init
+                await self._write(head, pages, revision, deadline)
 
     async def _repair(self, overdue: Sequence[bytes], deadline: float) -> None:
         """Replace the versions that a recovery has lost, and remove the tokens with these hashes."""
@@ -160,6 +187,8 @@ class PolicyEditor:
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
         async with self._writing:
             revision = await self._load_or_recover(deadline)
+            if self._source.is_closed and self._source.rejection is not None:  # Any version would open the cluster.
+                raise RequestFailed(self._source.rejection)
             old_version = self._source.policy.version
             version = await self._commit(edit, check, revision, deadline, size_max=size_max)
         missing, enforced = await self._await_confirmations(version, deadline)

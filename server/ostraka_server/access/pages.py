@@ -96,6 +96,7 @@ class StoredPolicy:
     def next_head(self, draft: Draft, version: int, pages: Mapping[int, bytes]) -> PolicyHead:
         """Return the head of a version that writes these pages."""
         head = PolicyHead(version=version, mode=draft.mode, page_versions=self.head.page_versions)
+        head.mode_from_init = self.head.mode_from_init and draft.mode == self.head.mode
         for number in pages:
             head.page_versions[number] = version
         return head

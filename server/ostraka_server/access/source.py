@@ -28,7 +28,7 @@ from ostraka_server.peers.links import REPORT_EXPIRY_S, Links
 from ostraka_server.runner import Runner
 from ostraka_server.tls.certificates import replica_port_problem
 from ostraka_server.wire.membership_pb2 import Notice
-from ostraka_server.wire.policy_pb2 import PolicyHead
+from ostraka_server.wire.policy_pb2 import Charter, PolicyHead
 from ostraka_server.wire.replica_pb2 import AccessState, Hello, Report
 
 CHECK_INTERVAL_S = 1.0
@@ -41,6 +41,15 @@ LAST_RETRY_S = 0.1
 
 CONFIRMATION_POLL_S = 0.1
 """How often a wait for confirmations checks whether the nodes that it waits for are still connected."""
+
+_AWAITS_FIRST_POLICY = (
+    "has not received the new cluster's first access policy yet: try again, and check that a majority of the nodes is "
+    "running"
+)
+_AWAITS_RESTORE = (
+    "belongs to a cluster that was formed for a restore: wait for `ostraka restore`, or run the same command again if "
+    "it was interrupted"
+)
 
 log = logging.getLogger("ostraka.access")
 
@@ -85,6 +94,8 @@ class PolicySource:
         """The enforced policy. Each change replaces it with a new object."""
         self.cluster = 0
         """The ID of the cluster whose policy this is, or 0 before `open`."""
+        self.charter: Charter | None = None
+        """The terms on which the cluster was formed, if it has any. `open` sets them."""
         self.rejection: Reply | None = None
         """The error for clients while the policy is unknown or too stale. It applies whatever `policy.mode` is."""
         self.doubt: Reply | None = None
@@ -139,8 +150,14 @@ class PolicySource:
         """Whether the local replica had the newest known version when it was last read."""
         return self._replica_version >= self.newest.version
 
-    async def open(self, system: HostedGroup, cluster: int) -> None:
-        """Read the policy from the node's replica of the system group."""
+    @property
+    def is_closed(self) -> bool:
+        """Whether the cluster was formed with a charter, and this node does not have its first policy yet."""
+        return self.charter is not None and not self.policy.version
+
+    async def open(self, system: HostedGroup, cluster: int, charter: bytes = b"") -> None:
+        """Read the policy from the node's replica of the system group, given the cluster's serialized charter."""
+        self.charter = Charter.FromString(charter) if charter else None
         self._system = system
         await self.load()
         self.cluster = cluster
@@ -387,6 +404,8 @@ class PolicySource:
         self._note_own_contact()
         problem, until = self._freshness.judge(self._clock.now())
         self._set_timer(until)
+        if self.charter is not None and self.is_closed and not problem:
+            problem = _AWAITS_RESTORE if self.charter.awaits_restore else _AWAITS_FIRST_POLICY
 
         has_problem_changed = problem != self._problem
         if has_problem_changed:

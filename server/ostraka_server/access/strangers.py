@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from ostraka._transport import FORMING
 from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.access.audit import AuditLog
@@ -12,8 +13,6 @@ from ostraka_server.access.credentials import Credentials
 from ostraka_server.access.source import PolicySource
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.config import Config
-
-_INIT: Final = "/ostraka.v1.Cluster/Init"
 
 _WITHOUT_USERS: Final = (
     "the node has not loaded a cluster's users, so it accepts only the token in its access.admin_token_file: if it "
@@ -84,7 +83,7 @@ class Strangers:
         outdated = source.rejection or source.doubt
         if outdated is not None and credentials.token_hash:
             return outdated  # The token may be newer than this node's policy.
-        if credentials.token_hash and not source.cluster and operation != _INIT:
+        if credentials.token_hash and not source.cluster and operation not in FORMING:
             return Condition.LOADING.reply(_WITHOUT_USERS)  # The client tries another node.
 
         has_token = credentials.token_hash or credentials.flaw

@@ -11,7 +11,7 @@ from google.protobuf.message_factory import GetMessageClass
 from ostraka_server.access import permissions
 from ostraka_server.access.etcd_accounts import CHANGE_ACCOUNTS
 from ostraka_server.access.permissions import Audience
-from ostraka_server.admin import access, events, status
+from ostraka_server.admin import access, events, formation, status
 from ostraka_server.admin.rpc import AdminRpc
 from ostraka_server.cluster.etcd import SET_ALARM
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -90,7 +90,8 @@ _ADMINS = Audience.ADMINS
 _BACKUPS = Audience.BACKUPS
 
 _ROWS: Final = (
-    _row("Cluster/Init", _ADMINS, lambda rpc: rpc.node.founding.init(rpc.timeout_s)),
+    _row("Cluster/Form", _ADMINS, formation.form),
+    _row("Cluster/Init", _ADMINS, formation.init),
     _row("Cluster/Status", _MONITORS, status.status),
     _row("Cluster/Members", _USERS, status.members),
     _row("Cluster/Shards", _USERS, status.shards),

@@ -6,6 +6,7 @@ from typing import Any
 
 from ostraka._util.clock import Clock
 from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.charters import Charters
 from ostraka_server.access.editor import PolicyEditor
 from ostraka_server.access.permissions import Audience
 from ostraka_server.access.source import PolicySource
@@ -52,6 +53,8 @@ class Parts:
     running: Callable[[], Running | None]
     agreed_unix_ms: Callable[[int], int] = lambda nodes: 0
     """Returns the time of a cluster with that many nodes, or 0 if it is unknown."""
+    charters: Charters | None = None
+    """It is needed only to form a cluster."""
 
 
 @dataclass(frozen=True, slots=True)

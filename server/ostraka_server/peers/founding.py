@@ -8,6 +8,9 @@ continues without the caller, also after a crash.
 The request needs no state of its own. The list of founders names data directories, so it cannot apply to one that is
 emptied later, and concurrent requests record the same list.
 
+A request may also propose a *charter*, which keeps the cluster closed to clients until it has its first access policy
+(`access/DESIGN.md`). The founders record it together with that list (rule 4 in `paxos/formation.py`).
+
 `init` cannot detect a cluster whose remaining nodes are all down and are listed in neither setting.
 """
 
@@ -15,12 +18,14 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
+from ostraka._protocol.releases import release_of_level
 from ostraka._util.clock import Clock
 from ostraka._util.waiting import until, within
 from ostraka.v1.cluster_pb2 import InitResponse
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.config import Address, Config
+from ostraka_server.levels import Level
 from ostraka_server.paxos.formation import Announcement, FormationStage, PeerRejected
 from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.admission.hellos import Greeting
@@ -68,8 +73,12 @@ class Founding:
         self._clock = clock
         self._others = {member.node: member.replica_address for member in config.members if member.node != config.node}
 
-    async def init(self, timeout_s: float) -> InitResponse:
-        """Form the cluster unless it exists. Raises RequestFailed."""
+    async def init(self, timeout_s: float, charter: Callable[[], bytes] = bytes) -> InitResponse:
+        """Form the cluster unless it exists. Raises RequestFailed.
+
+        `charter` returns the serialized charter to propose, or b"". It is called only if this request begins the
+        formation, after all nodes have responded, and nothing is recorded if it raises an exception.
+        """
         standing = self._standing
         node = self._config.node
         began = self._clock.now()
@@ -89,7 +98,7 @@ class Founding:
 
         responses = await self._probe_all(began + PROBE_SHARE * timeout_s)
         if not self._handshake.formed.is_set():
-            self._record_founders(responses)
+            self._record_founders(responses, charter)
 
         deadline = began + WAIT_SHARE * timeout_s
         if not await within(self._clock, deadline, self._handshake.formed.wait()):
@@ -125,7 +134,7 @@ class Founding:
         founders = [founder.node for founder in self._handshake.announcement.members]
         return InitResponse(changed=changed, founders=founders)
 
-    def _record_founders(self, responses: _Responses) -> None:
+    def _record_founders(self, responses: _Responses, charter: Callable[[], bytes]) -> None:
         """Record the founders unless that has been done, or raise RequestFailed with what prevents it."""
         # The checks also run if the formation has begun, so that a repeated request reports why it cannot finish.
         obstacle = next(self._obstacles(responses), None)
@@ -136,10 +145,23 @@ class Founding:
 
         if not self._is_pending:  # The formation has already begun.
             return
+        proposed = charter()
+        if proposed:
+            self._require_charter_support(responses)
         try:
-            self._handshake.begin_formation(others)
+            self._handshake.begin_formation(others, proposed)
         except PeerRejected as error:
             raise RequestFailed(Condition.CHANGE_REJECTED.reply(str(error), surely_not_done=self._is_pending)) from None
+
+    def _require_charter_support(self, responses: _Responses) -> None:
+        """Raise RequestFailed if a founder would ignore a charter, and serve clients immediately."""
+        for address in self._others.values():
+            for result in responses[address]:
+                if isinstance(result, Greeting) and result.hello.feature_level < Level.RELEASE_0_11:
+                    raise _rejected(
+                        f"node {result.sender.name} runs {release_of_level(result.hello.feature_level)}, which forms "
+                        "only open clusters: upgrade it, or run `ostraka init --access off`"
+                    )
 
     def _require_all_responded(self, responses: _Responses) -> None:
         """Raise RequestFailed if an address is silent, because its node may hold the data of a cluster."""

@@ -28,9 +28,7 @@ class NameCheck:
     def __init__(self, patterns: Sequence[str], client_cas: Iterable[x509.Certificate] = ()) -> None:
         """Create the check. A certificate from one of `client_cas` may have any name."""
         self._patterns = patterns
-        # A "*" matches within one label of a name.
-        alternatives = [re.escape(pattern).replace(r"\*", "[^.]*") for pattern in patterns]
-        self._pattern = re.compile("|".join(alternatives), re.IGNORECASE | re.ASCII)
+        self._pattern = compiled(patterns)
         self._client_cas = list(client_cas)
         self._check = lru_cache(VERDICTS_MAX)(self._problem)
 
@@ -48,6 +46,12 @@ class NameCheck:
             return f"it cannot be parsed ({error})"
         ca_remark = ", and it is not from a CA for clients" if self._client_cas else ""
         return f"none of its names {names} is in tls.node_names {list(self._patterns)}{ca_remark}"
+
+
+def compiled(patterns: Iterable[str]) -> re.Pattern[str]:
+    """Return the expression that fully matches the names of nodes. A "*" matches within one label of a name."""
+    alternatives = [re.escape(pattern).replace(r"\*", "[^.]*") for pattern in patterns]
+    return re.compile("|".join(alternatives), re.IGNORECASE | re.ASCII)
 
 
 def enforce(context: ssl.SSLContext, check: Check) -> None:

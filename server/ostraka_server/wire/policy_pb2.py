@@ -25,27 +25,29 @@ _sym_db = _symbol_database.Default()
 from ostraka.v1 import access_pb2 as ostraka_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n ostraka_server/wire/policy.proto\x12\x13ostraka_server.wire\x1a\x17ostraka/v1/access.proto\"p\n\nPolicyHead\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.ostraka.v1.AccessMode\x12\x15\n\rpage_versions\x18\x03 \x03(\x04\x12\x14\n\x0c\x63hanges_lost\x18\x04 \x01(\x08\"\x81\x01\n\nPolicyPage\x12\x1f\n\x05users\x18\x01 \x03(\x0b\x32\x10.ostraka.v1.User\x12\x1f\n\x05roles\x18\x02 \x03(\x0b\x32\x10.ostraka.v1.Role\x12\x31\n\netcd_roles\x18\x03 \x03(\x0b\x32\x1d.ostraka_server.wire.EtcdRole\"]\n\x08\x45tcdRole\x12\x0c\n\x04name\x18\x01 \x01(\t\x12.\n\x06grants\x18\x02 \x03(\x0b\x32\x1e.ostraka_server.wire.EtcdGrant\x12\x13\n\x0bis_implicit\x18\x03 \x01(\x08\"J\n\tEtcdGrant\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05reads\x18\x03 \x01(\x08\x12\x0e\n\x06writes\x18\x04 \x01(\x08\"\xea\x03\n\x15\x43hangeAccountsRequest\x12\x11\n\tforwarded\x18\x01 \x01(\x08\x12\x41\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x31.ostraka_server.wire.ChangeAccountsRequest.Action\x12\x0e\n\x06prefix\x18\x03 \x01(\x0c\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x0c\n\x04role\x18\x05 \x01(\t\x12&\n\x08password\x18\x06 \x01(\x0b\x32\x14.ostraka.v1.Password\x12-\n\x05grant\x18\x07 \x01(\x0b\x32\x1e.ostraka_server.wire.EtcdGrant\x12\x1b\n\x13has_emergency_token\x18\x08 \x01(\x08\"\xda\x01\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x0c\n\x08\x41\x44\x44_USER\x10\x01\x12\x0f\n\x0b\x44\x45LETE_USER\x10\x02\x12\x13\n\x0f\x43HANGE_PASSWORD\x10\x03\x12\x0e\n\nGRANT_ROLE\x10\x04\x12\x0f\n\x0bREVOKE_ROLE\x10\x05\x12\x0c\n\x08\x41\x44\x44_ROLE\x10\x06\x12\x0f\n\x0b\x44\x45LETE_ROLE\x10\x07\x12\x14\n\x10GRANT_PERMISSION\x10\x08\x12\x15\n\x11REVOKE_PERMISSION\x10\t\x12\n\n\x06\x45NABLE\x10\n\x12\x0b\n\x07\x44ISABLE\x10\x0b\"\xd5\x02\n\x16\x43hangeAccountsResponse\x12\x44\n\x07problem\x18\x01 \x01(\x0e\x32\x33.ostraka_server.wire.ChangeAccountsResponse.Problem\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x10\n\x08\x65nforced\x18\x03 \x01(\x08\"\xd1\x01\n\x07Problem\x12\x0e\n\nNO_PROBLEM\x10\x00\x12\x0f\n\x0bUSER_EXISTS\x10\x01\x12\x12\n\x0eUSER_NOT_FOUND\x10\x02\x12\x0f\n\x0bROLE_EXISTS\x10\x03\x12\x12\n\x0eROLE_NOT_FOUND\x10\x04\x12\x14\n\x10ROLE_NOT_GRANTED\x10\x05\x12\x1a\n\x16PERMISSION_NOT_GRANTED\x10\x06\x12\x16\n\x12INVALID_MANAGEMENT\x10\x07\x12\x10\n\x0cNO_ROOT_USER\x10\x08\x12\x10\n\x0cNO_ROOT_ROLE\x10\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n ostraka_server/wire/policy.proto\x12\x13ostraka_server.wire\x1a\x17ostraka/v1/access.proto\"\x88\x01\n\nPolicyHead\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.ostraka.v1.AccessMode\x12\x15\n\rpage_versions\x18\x03 \x03(\x04\x12\x14\n\x0c\x63hanges_lost\x18\x04 \x01(\x08\x12\x16\n\x0emode_from_init\x18\x05 \x01(\x08\"L\n\x07\x43harter\x12)\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x18.ostraka.v1.PolicyChange\x12\x16\n\x0e\x61waits_restore\x18\x02 \x01(\x08\"\x81\x01\n\nPolicyPage\x12\x1f\n\x05users\x18\x01 \x03(\x0b\x32\x10.ostraka.v1.User\x12\x1f\n\x05roles\x18\x02 \x03(\x0b\x32\x10.ostraka.v1.Role\x12\x31\n\netcd_roles\x18\x03 \x03(\x0b\x32\x1d.ostraka_server.wire.EtcdRole\"]\n\x08\x45tcdRole\x12\x0c\n\x04name\x18\x01 \x01(\t\x12.\n\x06grants\x18\x02 \x03(\x0b\x32\x1e.ostraka_server.wire.EtcdGrant\x12\x13\n\x0bis_implicit\x18\x03 \x01(\x08\"J\n\tEtcdGrant\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05reads\x18\x03 \x01(\x08\x12\x0e\n\x06writes\x18\x04 \x01(\x08\"\xea\x03\n\x15\x43hangeAccountsRequest\x12\x11\n\tforwarded\x18\x01 \x01(\x08\x12\x41\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x31.ostraka_server.wire.ChangeAccountsRequest.Action\x12\x0e\n\x06prefix\x18\x03 \x01(\x0c\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x0c\n\x04role\x18\x05 \x01(\t\x12&\n\x08password\x18\x06 \x01(\x0b\x32\x14.ostraka.v1.Password\x12-\n\x05grant\x18\x07 \x01(\x0b\x32\x1e.ostraka_server.wire.EtcdGrant\x12\x1b\n\x13has_emergency_token\x18\x08 \x01(\x08\"\xda\x01\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x0c\n\x08\x41\x44\x44_USER\x10\x01\x12\x0f\n\x0b\x44\x45LETE_USER\x10\x02\x12\x13\n\x0f\x43HANGE_PASSWORD\x10\x03\x12\x0e\n\nGRANT_ROLE\x10\x04\x12\x0f\n\x0bREVOKE_ROLE\x10\x05\x12\x0c\n\x08\x41\x44\x44_ROLE\x10\x06\x12\x0f\n\x0b\x44\x45LETE_ROLE\x10\x07\x12\x14\n\x10GRANT_PERMISSION\x10\x08\x12\x15\n\x11REVOKE_PERMISSION\x10\t\x12\n\n\x06\x45NABLE\x10\n\x12\x0b\n\x07\x44ISABLE\x10\x0b\"\xd5\x02\n\x16\x43hangeAccountsResponse\x12\x44\n\x07problem\x18\x01 \x01(\x0e\x32\x33.ostraka_server.wire.ChangeAccountsResponse.Problem\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x10\n\x08\x65nforced\x18\x03 \x01(\x08\"\xd1\x01\n\x07Problem\x12\x0e\n\nNO_PROBLEM\x10\x00\x12\x0f\n\x0bUSER_EXISTS\x10\x01\x12\x12\n\x0eUSER_NOT_FOUND\x10\x02\x12\x0f\n\x0bROLE_EXISTS\x10\x03\x12\x12\n\x0eROLE_NOT_FOUND\x10\x04\x12\x14\n\x10ROLE_NOT_GRANTED\x10\x05\x12\x1a\n\x16PERMISSION_NOT_GRANTED\x10\x06\x12\x16\n\x12INVALID_MANAGEMENT\x10\x07\x12\x10\n\x0cNO_ROOT_USER\x10\x08\x12\x10\n\x0cNO_ROOT_ROLE\x10\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'ostraka_server.wire.policy_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_POLICYHEAD']._serialized_start=82
-  _globals['_POLICYHEAD']._serialized_end=194
-  _globals['_POLICYPAGE']._serialized_start=197
-  _globals['_POLICYPAGE']._serialized_end=326
-  _globals['_ETCDROLE']._serialized_start=328
-  _globals['_ETCDROLE']._serialized_end=421
-  _globals['_ETCDGRANT']._serialized_start=423
-  _globals['_ETCDGRANT']._serialized_end=497
-  _globals['_CHANGEACCOUNTSREQUEST']._serialized_start=500
-  _globals['_CHANGEACCOUNTSREQUEST']._serialized_end=990
-  _globals['_CHANGEACCOUNTSREQUEST_ACTION']._serialized_start=772
-  _globals['_CHANGEACCOUNTSREQUEST_ACTION']._serialized_end=990
-  _globals['_CHANGEACCOUNTSRESPONSE']._serialized_start=993
-  _globals['_CHANGEACCOUNTSRESPONSE']._serialized_end=1334
-  _globals['_CHANGEACCOUNTSRESPONSE_PROBLEM']._serialized_start=1125
-  _globals['_CHANGEACCOUNTSRESPONSE_PROBLEM']._serialized_end=1334
+  _globals['_POLICYHEAD']._serialized_start=83
+  _globals['_POLICYHEAD']._serialized_end=219
+  _globals['_CHARTER']._serialized_start=221
+  _globals['_CHARTER']._serialized_end=297
+  _globals['_POLICYPAGE']._serialized_start=300
+  _globals['_POLICYPAGE']._serialized_end=429
+  _globals['_ETCDROLE']._serialized_start=431
+  _globals['_ETCDROLE']._serialized_end=524
+  _globals['_ETCDGRANT']._serialized_start=526
+  _globals['_ETCDGRANT']._serialized_end=600
+  _globals['_CHANGEACCOUNTSREQUEST']._serialized_start=603
+  _globals['_CHANGEACCOUNTSREQUEST']._serialized_end=1093
+  _globals['_CHANGEACCOUNTSREQUEST_ACTION']._serialized_start=875
+  _globals['_CHANGEACCOUNTSREQUEST_ACTION']._serialized_end=1093
+  _globals['_CHANGEACCOUNTSRESPONSE']._serialized_start=1096
+  _globals['_CHANGEACCOUNTSRESPONSE']._serialized_end=1437
+  _globals['_CHANGEACCOUNTSRESPONSE_PROBLEM']._serialized_start=1228
+  _globals['_CHANGEACCOUNTSRESPONSE_PROBLEM']._serialized_end=1437
 # @@protoc_insertion_point(module_scope)

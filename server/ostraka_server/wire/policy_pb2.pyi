@@ -33,10 +33,13 @@ class PolicyHead(_message.Message):
     MODE_FIELD_NUMBER: _builtins.int
     PAGE_VERSIONS_FIELD_NUMBER: _builtins.int
     CHANGES_LOST_FIELD_NUMBER: _builtins.int
+    MODE_FROM_INIT_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     mode: _access_pb2.AccessMode.ValueType
     changes_lost: _builtins.bool
     """True if this version has replaced versions that a recovery lost."""
+    mode_from_init: _builtins.bool
+    """True if the cluster was formed with this mode, and nobody has changed it since."""
     @_builtins.property
     def page_versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each page, the version that last wrote it, or 0."""
@@ -48,14 +51,43 @@ class PolicyHead(_message.Message):
         mode: _access_pb2.AccessMode.ValueType = ...,
         page_versions: _abc.Iterable[_builtins.int] | None = ...,
         changes_lost: _builtins.bool = ...,
+        mode_from_init: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_lost", b"changes_lost", "mode", b"mode", "page_versions", b"page_versions", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_lost", b"changes_lost", "mode", b"mode", "mode_from_init", b"mode_from_init", "page_versions", b"page_versions", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PolicyHead: _TypeAlias = PolicyHead  # noqa: Y015
+
+@_typing.final
+class Charter(_message.Message):
+    """The terms on which a new cluster opens to clients. It serves none until it has stored a policy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGES_FIELD_NUMBER: _builtins.int
+    AWAITS_RESTORE_FIELD_NUMBER: _builtins.int
+    awaits_restore: _builtins.bool
+    """True if the first policy comes from a restore instead."""
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[_access_pb2.PolicyChange]:
+        """The changes that turn the empty policy into the first one."""
+
+    def __init__(
+        self,
+        *,
+        changes: _abc.Iterable[_access_pb2.PolicyChange] | None = ...,
+        awaits_restore: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_restore", b"awaits_restore", "changes", b"changes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Charter: _TypeAlias = Charter  # noqa: Y015
 
 @_typing.final
 class PolicyPage(_message.Message):

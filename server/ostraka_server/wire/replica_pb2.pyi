@@ -1451,6 +1451,7 @@ class Hello(_message.Message):
     ETCD_ADDRESS_FIELD_NUMBER: _builtins.int
     ETCD_HTTP_ADDRESS_FIELD_NUMBER: _builtins.int
     FOUND_CLUSTER_FIELD_NUMBER: _builtins.int
+    CHARTER_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     cluster_name: _builtins.str
     stage: Global___Stage.ValueType
@@ -1483,6 +1484,8 @@ class Hello(_message.Message):
     etcd_http_address: _builtins.str
     found_cluster: _builtins.int
     """Set by a pending node: the ID of a running cluster that it has found, if there is one."""
+    charter: _builtins.bytes
+    """The serialized Charter that the sender has recorded together with `members`, if there is one."""
     @_builtins.property
     def self(self) -> Global___Identity: ...
     @_builtins.property
@@ -1530,10 +1533,11 @@ class Hello(_message.Message):
         etcd_address: _builtins.str = ...,
         etcd_http_address: _builtins.str = ...,
         found_cluster: _builtins.int = ...,
+        charter: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "free_bytes", b"free_bytes", "self", b"self"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "access_exposure", b"access_exposure", "addresses", b"addresses", "asked_level", b"asked_level", "asked_without", b"asked_without", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "directory", b"directory", "etcd_address", b"etcd_address", "etcd_http_address", b"etcd_http_address", "feature_level", b"feature_level", "format", b"format", "found_cluster", b"found_cluster", "free_bytes", b"free_bytes", "http_address", b"http_address", "members", b"members", "problem", b"problem", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "access", b"access", "access_exposure", b"access_exposure", "addresses", b"addresses", "asked_level", b"asked_level", "asked_without", b"asked_without", "charter", b"charter", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "directory", b"directory", "etcd_address", b"etcd_address", "etcd_http_address", b"etcd_http_address", "feature_level", b"feature_level", "format", b"format", "found_cluster", b"found_cluster", "free_bytes", b"free_bytes", "http_address", b"http_address", "members", b"members", "problem", b"problem", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
     _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015

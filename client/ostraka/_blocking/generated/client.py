@@ -12,6 +12,7 @@ from types import EllipsisType
 from typing import Any, Literal, cast
 
 from ostraka import aio
+from ostraka._aio.access import Mode
 from ostraka._aio.cache.saved import Track
 from ostraka._aio.methods.admin import Progress
 from ostraka._blocking.locks import Election, Lease, Lock, in_a_thread
@@ -1258,14 +1259,25 @@ class ClientMethods(Wrapper[aio.Client]):
         """Return all quotas with their usage, in the order of their prefixes. It needs the permission `monitor`."""
         return self._call(lambda inner: inner.quotas(timeout=timeout))
 
-    def init_cluster(self, *, timeout: Duration | None = None) -> cluster_pb2.InitResponse:
+    def init_cluster(
+        self, *, access: Mode | None = None, admin_token: str | None = None, timeout: Duration | None = None
+    ) -> cluster_pb2.InitResponse:
         """Form a new cluster of the nodes in `members`, which wait for this call. It is idempotent.
 
+        Unless access control stays off, the cluster gets its first admin and its mode before it serves anyone.
+
+        Args:
+            access: The mode of access control. The default is "on" if the nodes require TLS and serve other hosts,
+                and otherwise "off".
+            admin_token: A token for the first admin, such as `secrets.token_hex(32)`. It is used only if this client
+                has a token, has no certificate, or has that of a node. Otherwise its certificate becomes the admin.
+            timeout: The time limit in seconds.
+
         Raises:
-            ChangeRejected: Some of the nodes belong to a cluster, or have found one.
+            ChangeRejected: Some of the nodes belong to a cluster or have found one, or `admin_token` is needed.
             Retryable: A node in `members` or `join` does not respond.
         """
-        return self._call(lambda inner: inner.init_cluster(timeout=timeout))
+        return self._call(lambda inner: inner.init_cluster(access=access, admin_token=admin_token, timeout=timeout))
 
     def finish_upgrade(self, *, without: str | Iterable[str] = (), timeout: Duration | None = None) -> int:
         """Finish a rolling upgrade by enabling the new release's features. After this, no node can be downgraded.

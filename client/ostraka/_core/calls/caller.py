@@ -36,7 +36,7 @@ from ostraka._core.calls.retry_policy import FailingCall, RetryPolicy
 from ostraka._core.calls.suspension import Suspension
 from ostraka._core.routing.router import Router
 from ostraka._protocol.key_ranges import SMALLEST_KEY
-from ostraka._transport import INIT, Method, Reconnectable, Transport, TransportError
+from ostraka._transport import FORMING, Method, Reconnectable, Transport, TransportError
 from ostraka._transport.connection import ConnectionPool
 from ostraka._transport.identity import OneCluster, OtherCluster
 from ostraka._util import process
@@ -647,7 +647,7 @@ class _AnyNodeCall[Response: Message]:
     async def attempt_at(self, address: str, remaining_s: float) -> Response:
         """Send the request to one node, and return its response. Raises TransportError."""
         if self._is_write:
-            needs_cluster = self._method is not INIT
+            needs_cluster = self._method.path not in FORMING
             # A silent node may be frozen or only distant, so each further check of the same node waits longer.
             self._checks[address] += 1
             check_s = min(self._checks[address] * REFRESH_TIMEOUT_S, remaining_s / 2)

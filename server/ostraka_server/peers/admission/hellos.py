@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
+from google.protobuf.message import DecodeError
+
 from ostraka._protocol.releases import release_of_level
 from ostraka_server.config.parsers import Address, is_name, is_wildcard
 from ostraka_server.disk.directory.data_directory import cluster_id
@@ -17,6 +19,7 @@ from ostraka_server.membership.directory import Contact, Directory, MalformedDir
 from ostraka_server.paxos.formation import Announcement, FormationStage, Identity, PeerRejected
 from ostraka_server.peers.admission.identities import identity_of, record_of
 from ostraka_server.wire import replica_pb2 as wire
+from ostraka_server.wire.policy_pb2 import Charter
 
 WIRE_FORMAT: Final = 1
 
@@ -84,6 +87,7 @@ def describe(announcement: Announcement) -> wire.Hello:
         self=_to_wire(announcement.identity),
         stage=wire.Stage.Value(announcement.stage.name),
         members=[_to_wire(member) for member in announcement.members],
+        charter=announcement.charter,
     )
 
 
@@ -146,7 +150,11 @@ def _announcement(hello: wire.Hello) -> Announcement:
     names = [founder.node for founder in founders]
     if names != sorted(set(names)) or not _are_distinct(founders):
         raise _malformed("lists founders that are not sorted or not distinct")
-    return Announcement(identity, stage, founders)
+    try:
+        Charter.FromString(hello.charter)
+    except DecodeError:
+        raise _malformed("has an invalid charter") from None
+    return Announcement(identity, stage, founders, hello.charter if founders else b"")
 
 
 def _identity(given: wire.Identity) -> Identity:

@@ -94,12 +94,12 @@ class Standing:
         listed = self.roster.directory.named(node.name)
         return listed is not None and identity_of(listed) == identity_of(node) and node.name != self._config.node
 
-    def begin_formation(self, others: Sequence[Announcement]) -> None:
+    def begin_formation(self, others: Sequence[Announcement], charter: bytes) -> None:
         """Stop waiting for admission, and form a cluster with the nodes that have sent these announcements.
 
         Call `advance` next. Raises PeerRejected if their identities are not distinct.
         """
-        own = self.announcement
+        own = replace(self.announcement, charter=charter)
         formation = Formation(own, frozenset(announcement.identity.node for announcement in (own, *others)))
         for announcement in others:
             formation.receive(announcement)
@@ -158,7 +158,7 @@ class Standing:
         application.receive_greeting(greeting)  # This comes first, because a second cluster is a `problem`.
         is_listed = directory is not None and own in map(identity_of, directory.nodes)
         if is_listed and not application.problem:
-            self._store(Announcement(own, FormationStage.STARTED, theirs.members))
+            self._store(replace(theirs, identity=own))
             log.info("admitted to the cluster", extra=fields(cluster=f"{self.cluster:016x}"))
             self._become_member()
 
@@ -166,7 +166,7 @@ class Standing:
         own = self.announcement
         theirs = greeting.announcement
         if theirs.stage is FormationStage.STARTED and theirs.members == own.members:
-            formation.complete()  # The sender need not be a founder.
+            formation.complete(theirs.charter)  # The sender need not be a founder.
         else:
             formation.receive(theirs)
         self.advance()

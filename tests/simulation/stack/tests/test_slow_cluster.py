@@ -55,6 +55,7 @@ NOT_USED = {
     "restore_cancel",
     "restore_reset",
     "age_leases",
+    "/ostraka.v1.Cluster/Form",
     "/ostraka.v1.Cluster/Init",
     # `ls` sends this, but no shard receives it. The gateway turns it into `cut` commands.
     "snapshot",

@@ -1,24 +1,19 @@
 """The `token` commands, which create, list and revoke access tokens."""
 
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
-from typing import BinaryIO
 
 import click
 
 from ostraka._cli.access_requests import EXIT_CODES, change_json, named, report, request, warn_of_unconfirmed
 from ostraka._cli.exits import Exit
 from ostraka._cli.output.access import bare, shown, time_of, token_id, token_json
-from ostraka._cli.output.files import is_stream
 from ostraka._cli.output.printer import Note, Table
+from ostraka._cli.output.token_files import token_output
 from ostraka._cli.parameters import PathType, Seconds, as_bad_parameter
 from ostraka._cli.session import Session, pass_session
 from ostraka._core.routing.endpoints import token_path
 from ostraka._protocol import tokens
-from ostraka._util import presence
-from ostraka._util.atomic_file import replacing
 from ostraka._util.clock import SystemWallClock
 from ostraka.v1.access_pb2 import Token
 
@@ -67,7 +62,7 @@ def create(session: Session, user: str, ttl: float | None, label: str, output: P
       ostraka token create checkout --label "web server 3" --output checkout.token
     """
     # The file is opened first, so that an unwritable path does not leave a valid token that nobody knows.
-    with nullcontext() if output is None else _private_file(output) as file:
+    with nullcontext() if output is None else token_output(output) as file:
         created = request(session, lambda access: access.create_token(user, ttl=ttl, label=label))
         if file is not None:
             file.write(f"{created.token}\n".encode())
@@ -79,33 +74,6 @@ def create(session: Session, user: str, ttl: float | None, label: str, output: P
     else:
         session.print({**identity, **change_json(created.change)}, [Note(f"{note} in {shown(str(output))}")])
     warn_of_unconfirmed(created.change)
-
-
-@contextmanager
-def _private_file(path: Path) -> Iterator[BinaryIO]:
-    """Provide a file with mode 0600 that replaces `path`, which stays as it is if the block raises an exception."""
-    try:
-        if is_stream(path):
-            raise click.UsageError("--output needs a regular file: omit it to print the token")
-        if not _is_replaceable(path):
-            raise click.UsageError(
-                f"{path} exists and is not a token from this command, so it was not replaced: choose another name, or "
-                "delete it first"
-            )
-        with replacing(Path(os.path.realpath(path)), 0o600) as file:
-            yield file
-    except OSError as error:
-        raise click.ClickException(f"cannot write {path}: {error.strerror}") from error
-
-
-def _is_replaceable(path: Path) -> bool:
-    """Return whether a file is missing, empty, or has only a token for which the cluster can issue a successor."""
-    if not presence.exists(path) or not path.stat().st_size:
-        return True
-    try:
-        return tokens.is_generated(tokens.read(path))
-    except ValueError:
-        return False
 
 
 @token.command("list")
