@@ -68,6 +68,24 @@ def test_a_warning_changes_neither_the_exit_code_nor_the_wait(ostraka, client):
     assert json.loads(ostraka("status", "--json").out)["warnings"] == ["Something needs attention."]
 
 
+@pytest.mark.parametrize(("kind", "code"), [("would_not_restart", 7), ("certificate_expiring", 0)])
+def test_before_a_restart_only_a_node_that_would_not_start_is_a_further_problem(ostraka, client, kind, code):
+    client.statuses["n2:1"].problems.add(kind=kind, warning=True, message="n2 needs attention.")
+    outcome = ostraka("health", "--before-restart", "--json")
+    document = json.loads(outcome.out)
+    assert (outcome.code, ostraka("health").code) == (code, 0)
+    assert document["problems" if code else "warnings"] == ["n2 needs attention."]
+    assert not document["warnings" if code else "problems"]
+
+
+def test_the_wait_before_a_restart_ends_when_the_node_would_start_again(client: FakeClient) -> None:
+    problems, reports = client.statuses["n2:1"].problems, []
+    problems.add(kind="would_not_restart", warning=True, message="n2 would not start.")
+    clock = SkippingClock(lambda: None, problems.pop)
+    assert asyncio.run(check(client, clock, 60, 5, reports.append, before_restart=True)).health is Health.HEALTHY
+    assert clock.now() == 2 * POLL_S and [report.problems for report in reports] == [["n2 would not start."]]
+
+
 def test_a_full_disk_makes_the_cluster_degraded_and_shows_in_the_table(ostraka, client):
     client.statuses["n2:1"].problems.add(kind="disk_full", message="The disk of n2 is full.")
     degraded = b"degraded: 3 of 3 nodes ready, 2 of 2 shards with a leader\n  - The disk of n2 is full.\n"

@@ -2,27 +2,19 @@
 
 import asyncio
 import json
-import re
-import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.commands import OSTRAKA, output
-from tests.e2e.harness import configured, tool, until
-from tests.repo.sources import ROOT
+from tests.e2e.commands import OSTRAKA, output, run
+from tests.e2e.harness import configured, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
-def test_the_script_of_the_guide_restarts_no_node_whose_configuration_is_invalid(tmp_path: Path) -> None:
-    guide = (ROOT / "docs/operate/operations.md").read_text()
-    function = re.search(r"(?ms)^may_restart\(\) \{$.*?^\}$", guide)[0]
-
+def test_health_allows_no_restart_of_a_node_whose_configuration_is_invalid(tmp_path: Path) -> None:
     def may_restart() -> bool:
-        path = f"{Path(OSTRAKA).parent}:{Path(tool('jq')).parent}"
-        variables = {"PATH": path, "OSTRAKA_ENDPOINTS": member.endpoint}
-        return subprocess.run([tool("bash"), "-c", f"{function}\nmay_restart"], env=variables).returncode == 0
+        return run(OSTRAKA, "--endpoints", member.endpoint, "health", "--before-restart").returncode == 0
 
     async def is_in_event_log() -> bool:
         return "n1 would not start or reconnect" in output(OSTRAKA, "--endpoints", member.endpoint, "events")

@@ -13,7 +13,7 @@ Rules:
 3. Otherwise it is *healthy*. Every node is then ready, so any one node of three or more can be stopped. A change that
    keeps all voters running, such as the replacement of a running node, is not a problem.
 4. *Warnings* never change the verdict, because scripts restart nodes only while the cluster is healthy, and a restart
-   may be the remedy.
+   may be the remedy. Only `verdict_before_restart` treats the warning that a node would not start as a problem.
 5. `ostraka recover` can lose data, so it is never suggested for a group while a majority of its voters is reachable.
    A status page never suggests it, because its node cannot distinguish lost voters from a fault of its own network.
 6. A node that responds, even with an error, is running. Nobody is advised to start or replace it.
@@ -117,6 +117,22 @@ def verdict_of(survey: Survey) -> Verdict:
     if leaderless or restoring or not shards:
         return Verdict(Health.UNAVAILABLE, summary, problems, warnings)
     return Verdict(Health.DEGRADED if problems else Health.HEALTHY, summary, problems, warnings)
+
+
+def verdict_before_restart(survey: Survey) -> Verdict:
+    """Return the verdict for an operator who is about to restart a node. Every node must then be able to start."""
+    verdict = verdict_of(survey)
+    reported = (problem for status in survey.statuses for problem in status.problems)
+    obstacles = [problem.message for problem in reported if problem.kind == "would_not_restart"]
+    if not obstacles:
+        return verdict
+
+    return Verdict(
+        Health.DEGRADED if verdict.health is Health.HEALTHY else verdict.health,
+        f"{verdict.summary}, not safe to restart",
+        [*verdict.problems, *obstacles],
+        [warning for warning in verdict.warnings if warning not in obstacles],
+    )
 
 
 def verdict_at_uninformed_node(survey: Survey, state: str) -> Verdict:

@@ -18,7 +18,7 @@ from ostraka._cli.survey import survey
 from ostraka._protocol.health.links import list_links
 from ostraka._protocol.health.reports import by_name, has_only_voters, is_running
 from ostraka._protocol.health.survey import SYSTEM_GROUP, Survey
-from ostraka._protocol.health.verdict import Health, Verdict, verdict_of, verdict_without_survey
+from ostraka._protocol.health.verdict import Health, Verdict, verdict_before_restart, verdict_of, verdict_without_survey
 from ostraka._util.clock import BootClock, Clock
 from ostraka.errors import OstrakaError, Retryable
 lazy from ostraka.aio import Client
@@ -148,8 +148,13 @@ def _links_report(found: Survey) -> Report:
     metavar="SECONDS",
     help="Keep checking until the cluster is healthy, for at most this duration, such as 90 or 5min.",
 )
+@click.option(
+    "--before-restart",
+    is_flag=True,
+    help="Also require that every node would start again. Use this before you restart a node.",
+)
 @pass_session
-def health(session: Session, wait: float) -> Exit:
+def health(session: Session, wait: float, before_restart: bool) -> Exit:
     """Check that the cluster is healthy, or wait until it is.
 
     The cluster is healthy if every node responds and is ready, every shard has a leader, and no replica has diverged.
@@ -157,7 +162,8 @@ def health(session: Session, wait: float) -> Exit:
     It is also degraded while a shard has fewer running replicas than it should, or a disk is full, slow or hung.
 
     Warnings, such as long syncs, a wrong clock or a certificate near its expiry, are printed too. They change neither
-    the verdict nor the exit code, and --wait does not wait for them to end.
+    the verdict nor the exit code, and --wait does not wait for them to end. With --before-restart, the warning that a
+    node would not start again, for example because its configuration is invalid, makes the cluster degraded.
 
     \b
     Exit codes:
@@ -170,21 +176,28 @@ def health(session: Session, wait: float) -> Exit:
     Examples:
       ostraka health
       ostraka health --json
-      ssh db1 systemctl restart ostraka && ostraka health --wait 5min
+      ostraka health --before-restart --wait 5min && ssh db1 systemctl restart ostraka
     """
 
     def on_wait(verdict: Verdict) -> None:
         note(f"Waiting; the cluster is {verdict_text(verdict)}")
 
     verdict = session.run(
-        lambda client: check(client, BootClock(), wait, session.timeout, on_wait), reports_outages=wait > 0
+        lambda client: check(client, BootClock(), wait, session.timeout, on_wait, before_restart=before_restart),
+        reports_outages=wait > 0,
     )
     session.print(verdict_json(verdict), [verdict_text(verdict)])
     return EXITS[verdict.health]
 
 
 async def check(
-    client: Client, clock: Clock, wait: float, timeout: float, on_wait: Callable[[Verdict], None]
+    client: Client,
+    clock: Clock,
+    wait: float,
+    timeout: float,
+    on_wait: Callable[[Verdict], None],
+    *,
+    before_restart: bool = False,
 ) -> Verdict:
     """Check the cluster until it is healthy or `wait` seconds have passed, and return the last verdict.
 
@@ -207,7 +220,7 @@ async def check(
             verdict = verdict_without_survey(error)
         else:
             known_members = found.members
-            verdict = verdict_of(found)
+            verdict = verdict_before_restart(found) if before_restart else verdict_of(found)
 
         if verdict.health is Health.HEALTHY:
             return verdict
