@@ -110,6 +110,7 @@ nav:
       - Recover:
           - operate/backup.md
           - operate/recovery.md
+          - operate/regions.md
           - operate/runbook.md
   - Concepts:
       - concepts/concepts.md

@@ -175,10 +175,11 @@ def _back_up(server: Server, directory: Path, host: Host) -> None:
 
 
 def _follow(server: Server, directory: Path, host: Host, client: Container) -> None:
-    """Start the continuous backup twice. It must create the file, continue it, and leave a damaged file alone."""
+    """Start the continuous backup twice. It must create a file, continue it, and leave a damaged file alone."""
     machine, command = _backup_host(server, systemd.FOLLOW, directory, host)
-    machine = replace(machine, environment={**machine.environment, "BACKUP_INTERVAL": "1s"})
-    query = ("ostraka", "backup", "query", machine.environment["BACKUP_FILE"], "select value from versions")
+    command += ["--interval", "1s"]
+    backups = machine.environment["BACKUP_DIRECTORY"]
+    query = ("/opt/ostraka/bin/ostraka", "backup", "query", backups, "select value from versions")
 
     async def has_saved(value: str) -> bool:
         return value in machine.run(*query).stdout
@@ -196,7 +197,8 @@ def _follow(server: Server, directory: Path, host: Host, client: Container) -> N
 
     (file,) = (directory / "state").glob("*.db")
     file.write_text("damaged")
-    assert str(machine.run(*command).returncode) in systemd.setting("RestartPreventExitStatus", systemd.FOLLOW).split()
+    with machine.running(*command):
+        asyncio.run(until(partial(has_saved, "restarted"), "a new file follows the damaged one"))
     assert file.read_text() == "damaged"
 
 

@@ -26,6 +26,7 @@ from tests.e2e.scenarios.membership import replace_every_node
 from tests.e2e.scenarios.overload import survives_overload
 from tests.e2e.scenarios.power_loss import survives_power_losses
 from tests.e2e.scenarios.real_data import load_kill_dump
+from tests.e2e.scenarios.region_loss import survives_region_loss
 from tests.e2e.scenarios.scale_out import grow_and_shrink
 from tests.e2e.scenarios.splits import splits_and_kills
 from tests.e2e.scenarios.stop import stops_and_transfers
@@ -44,6 +45,7 @@ PARTS = {
     "durability": partial(traced_writes, writes=5000),
     "power-loss": partial(survives_power_losses, of_a_kind=500),
     "real-data": partial(load_kill_dump),
+    "region-loss": partial(survives_region_loss, keys=100_000, cuts=12, timed=True),
     "idle": partial(idle, settle_seconds=60, window_seconds=30),
     "stop": partial(stops_and_transfers, rounds=10, writes=20_000, timed=True),
     "away": partial(catch_up_from_snapshot, writes=100_000, timed=True),

@@ -1,5 +1,6 @@
 """The argument and options with which a command opens a backup file and selects one of its cuts."""
 
+import os
 import sys
 from datetime import datetime
 from pathlib import Path
@@ -8,20 +9,23 @@ import click
 
 from ostraka._cli.exits import Exit
 from ostraka._cli.formats.records import text_fields
-from ostraka._cli.output.console import printable, warn
+from ostraka._cli.output.console import note, printable, warn
 from ostraka._cli.output.files import is_stream
 from ostraka._cli.output.progress import progress
 from ostraka._cli.parameters import PathType, moment, stacked
 from ostraka._cli.session import Failure
 from ostraka._protocol.key_ranges import SMALLEST_KEY
+from ostraka._util import presence
 from ostraka._util.extras import unable_to_write_backups
 from ostraka._util.unix_time import timestamp, unix_ms_of
 from ostraka.backup._schema import hash_text
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import stored_rows, verify
+lazy from ostraka._cli.rotation.locations import Directory
 
-backup_argument = click.argument("file", type=PathType(dir_okay=False, path_type=Path, allow_dash=True))
+backup_argument = click.argument("file", type=PathType(path_type=Path, allow_dash=True))
+"""Passes `file` to a command, which hands it to `opened_backup`."""
 
 cut_options = stacked(
     click.option(
@@ -49,12 +53,18 @@ def require_sqlite_utils() -> None:
 
 
 def opened_backup(file: Path) -> BackupReader:
-    """Open a backup for a `with` statement. A pipe, or `-` for standard input, is copied to a temporary file."""
+    """Open a backup for a `with` statement.
+
+    A pipe, or `-` for standard input, is copied to a temporary file. A directory stands for its newest backup.
+    """
     if str(file) == "-":
         if sys.stdin.isatty():
             raise click.UsageError("standard input is a terminal; pipe a backup into the command, or pass its path")
         return BackupReader.from_stream(sys.stdin.buffer)
-    if is_stream(file):
+    if presence.is_dir(file):
+        file = Directory(file).latest_file()
+        note(f"Using the newest backup, {printable(os.fsencode(file))}.")
+    elif is_stream(file):
         with file.open("rb") as stream:
             return BackupReader.from_stream(stream, str(file))
     return BackupReader(file)

@@ -14,6 +14,7 @@ from ostraka._cli.output.phrases import counted
 from ostraka._cli.session import Session
 from ostraka._util.clock import SystemWallClock
 from ostraka._util.unix_time import timestamp
+from ostraka.backup.model import Cut
 lazy from ostraka.backup.job import EstimatedExpiries, Result
 
 CLOCK_TOLERANCE_MS: Final = 60_000
@@ -28,8 +29,7 @@ def report_creation(session: Session, file: Path, result: Result, began_ms: int)
     if behind_ms > CLOCK_TOLERANCE_MS:
         _warn_about_clocks(behind_ms, "behind")
     origin = "" if cut.consistent else f" from node {result.source.node}"
-    contents = f"{counted(cut.keys, 'key')} ({phrases.size(cut.size_bytes)}) and {counted(cut.leases, 'lease')}"
-    _report(session, file, result, f"backed up {contents}{origin} to {name}")
+    _report(session, file, result, f"backed up {_contents(cut)}{origin} to {name}")
 
 
 def report_update(session: Session, file: Path, result: Result) -> None:
@@ -37,6 +37,15 @@ def report_update(session: Session, file: Path, result: Result) -> None:
     cut = result.cut
     contents = f"{counted(cut.changes, 'change')}, {counted(cut.keys, 'key')} and {counted(cut.leases, 'lease')}"
     _report(session, file, result, f"added cut {cut.number} with {contents}")
+
+
+def report_new_file(session: Session, file: Path, result: Result) -> None:
+    """Print the summary of a file with which a continuous backup continues."""
+    _report(session, file, result, f"started {printable(os.fsencode(file))} with {_contents(result.cut)}")
+
+
+def _contents(cut: Cut) -> str:
+    return f"{counted(cut.keys, 'key')} ({phrases.size(cut.size_bytes)}) and {counted(cut.leases, 'lease')}"
 
 
 def _report(session: Session, file: Path, result: Result, text: str) -> None:

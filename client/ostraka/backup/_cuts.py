@@ -34,7 +34,8 @@ class NewBackupNeeded(BackupRejected):
     """The cluster's history does not continue the backup, or the cut that was being read."""
 
     def __str__(self) -> str:
-        return f"{self.args[0]}. A new backup is needed: run `ostraka backup create` with a new file name."
+        # The first argument is the problem, and any others are advice.
+        return ". ".join([*self.args, "A new backup is needed: run `ostraka backup create` with a new file name."])
 
 
 @dataclass(frozen=True, slots=True)

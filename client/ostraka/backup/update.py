@@ -200,8 +200,8 @@ async def _append_cut(
         except Compacted as error:
             raise NewBackupNeeded(
                 f"the history has a gap: the cluster no longer has all changes since the backup's latest cut at "
-                f"{timestamp(previous.time_ms)} ({error.why}). The existing cuts remain usable. To prevent "
-                "gaps, use `ostraka backup update --follow`, or raise history.age_ms and history.revisions"
+                f"{timestamp(previous.time_ms)} ({error.why}). The existing cuts remain usable",
+                "To prevent gaps, use `ostraka backup update --follow`, or raise history.age_ms and history.revisions",
             ) from error
 
         estimated = await estimate_expiries(

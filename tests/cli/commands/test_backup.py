@@ -293,6 +293,41 @@ def test_follow_prints_each_cut_and_stops_cleanly(backup, number: int, code: int
     assert cuts_of("shop.db") >= 3 and list(files()) == ["shop.db"]
 
 
+def test_follow_fills_a_new_directory_whose_newest_file_other_commands_use(backup) -> None:
+    with backup.start("update --follow --directory cuts --keep 1 --interval 10ms --json") as process:
+        try:
+            assert [json.loads(process.stdout.readline())["cut"] for _ in range(3)] == [1, 2, 3]
+            second = backup("update --follow --directory cuts --keep 1")
+        finally:
+            process.terminate()
+        assert (process.communicate()[1], process.returncode) == (b"", Exit.OK)
+    assert second.code == Exit.UNAVAILABLE and b"is running" in second.err
+
+    (file,) = Path("cuts").glob("*.db")
+    result = backup("verify cuts")
+    assert result.code == Exit.OK and result.out.startswith(f"{file} is intact".encode())
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("", "pass the FILE"),
+        ("--directory cuts --keep 1", "requires --follow"),
+        ("--follow --directory cuts", "such as --keep 3"),
+        ("shop.db --follow --directory cuts --keep 1", "cannot be combined"),
+        ("--follow --directory cuts --keep 1 --no-verify", "cannot be combined"),
+        ("--follow --directory cuts --keep 1 --file-size much", "not a valid size"),
+        ("--follow --directory missing/cuts --keep 1", "No such file or directory"),
+        ("shop.db --follow --keep 1", "require --directory"),
+        ("shop.db --follow --file-size 1GiB", "require --directory"),
+    ],
+)
+def test_update_rejects_options_that_do_not_fit_together(backup, options: str, message: str) -> None:
+    result = backup(f"update {options}")
+    assert result.code == Exit.USAGE and message.encode() in result.err
+    assert not os.listdir()
+
+
 def test_update_does_not_extend_a_damaged_backup(backup):
     backup("create shop.db")
     sql(Path("shop.db"), "update kv set value = x'00' where key = cast('key/7' as blob)")

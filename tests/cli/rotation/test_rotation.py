@@ -168,7 +168,7 @@ def test_a_file_that_cannot_be_downloaded_stays(site: Site) -> None:
     site.add_from_0_5(0, 1, 2)
     assert site.run(3, failing="download") == {Exit.OK}
     assert site.days() == [[1, 2, 3], [0, 1, 2, 3]]
-    assert "its cluster is unknown (access denied)" in site.lines[-1]
+    assert "it cannot be read (access denied)" in site.lines[-1]
 
 
 def test_failed_and_partial_uploads_displace_nothing(site: Site) -> None:

@@ -2,7 +2,7 @@
 # Follows "Servers" and "Backups with systemd" of the guide with one node. This runs at each of three boots.
 
 CONFIG=/etc/ostraka/node.toml
-FOLLOWED=/var/lib/ostraka-backup-follow/ostraka.db
+FOLLOWED=/var/lib/ostraka-backup-follow
 eval "$(block 'export PATH' | grep ^export)"
 export OSTRAKA_TIMEOUT=120 SYSTEMD_PAGER=
 
@@ -49,14 +49,11 @@ back_up_and_upload() {
 }
 
 back_up_continuously() {
-  set_variables ostraka-backup-follow OSTRAKA_ENDPOINTS=db1:7401 OSTRAKA_TIMEOUT=120 BACKUP_INTERVAL=5s
+  set_variables ostraka-backup-follow OSTRAKA_ENDPOINTS=db1:7401 OSTRAKA_TIMEOUT=120
   guide 'enable --now ostraka-backup-follow'
-  eventually test -e $FOLLOWED
+  eventually has_logged ostraka-backup-follow 'started .*[.]db'
   ostraka put shop/key before-reboot
-  eventually grep -q before-reboot $FOLLOWED
-
-  guide 'backup verify ostraka.db'
-  eventually test -e $FOLLOWED
+  eventually grep -rq before-reboot $FOLLOWED
 }
 
 start_after_a_reboot() {
@@ -73,7 +70,7 @@ catch_up_on_a_missed_backup() {
 
 continue_the_backup() {
   ostraka put shop/key after-reboot
-  eventually grep -q after-reboot $FOLLOWED
+  eventually grep -rq after-reboot $FOLLOWED
   systemctl disable --now ostraka-backup-follow
   has ostraka-backup-follow Result=success
 }

@@ -1,1 +1,1 @@
-"""Saves and uploads scheduled backups, and deletes old ones, for `ostraka backup rotate`."""
+"""Keeps directories of backups, for `ostraka backup rotate` and `ostraka backup update --directory`."""

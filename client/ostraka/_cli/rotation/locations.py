@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import IO, Final
 
 from ostraka._cli.output.console import note
-from ostraka._cli.rotation.retention import Backup, backups_among
+from ostraka._cli.rotation.retention import Backup, backups_among, by_creation, cluster_of
 from ostraka._util.atomic_file import rename_durably, replacing
-from ostraka.backup.errors import BackupDamaged, NotABackup
+from ostraka.backup.errors import BackupDamaged, BackupFileError, NotABackup
 from ostraka.backup.reader import BackupReader
 
 INCOMPLETE: Final = ".incomplete"
@@ -161,9 +161,35 @@ class Location(ABC):
 class Directory(Location):
     """The local directory. Its space is limited, so only the newest backup of another cluster stays indefinitely."""
 
-    def __init__(self, root: Path, keep: int) -> None:
+    def __init__(self, root: Path, keep: int | None = None) -> None:
         super().__init__(keep, root / ".order")
         self.root = root
+
+    def backups(self) -> list[Backup]:
+        """List the files that have a dated name."""
+        return backups_among(os.listdir(self.root))
+
+    def newest(self) -> Backup | None:
+        """Return the backup with the latest date, if there is any."""
+        return max(self.backups(), key=lambda backup: (backup.time, backup.name), default=None)
+
+    def origins(self) -> set[str]:
+        """Return the origins of the backups."""
+        return {origin for origin in map(self.origin, self.backups()) if origin}
+
+    def latest_file(self) -> Path:
+        """Return the backup that has the most recent data. Raises BackupFileError if that is uncertain."""
+        newest = self.newest()
+        if newest is None:
+            raise NotABackup(f"{self.root} is a directory without a file named ostraka-TIME-ID.db; name a backup file")
+
+        remedy = "compare its files with `ostraka backup info`, and name one of them"
+        if len(set(map(cluster_of, self.origins()))) > 1:  # The newest may be that of an empty replacement.
+            raise BackupFileError(f"{self.root} has backups of several clusters; {remedy}")
+        recorded = self.order.read()
+        if newest.name in recorded and by_creation(self.backups(), recorded)[0] != newest:
+            raise BackupFileError(f"a wrong clock has dated some backups in {self.root}; {remedy}")
+        return self.root / newest.name
 
     def path(self, backup: Backup) -> str:
         return str(self.root / backup.name)
@@ -173,7 +199,7 @@ class Directory(Location):
         rename_durably(file, self.root / backup.name)
 
     def candidates(self, new: Backup) -> list[Backup]:
-        return backups_among(os.listdir(self.root))
+        return self.backups()
 
     def origin(self, backup: Backup) -> str | None:
         return backup.origin or read_origin(self.root / backup.name)

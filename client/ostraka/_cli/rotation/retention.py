@@ -31,6 +31,11 @@ class Backup:
         return cls(f"ostraka-{time:%Y%m%dT%H%M%SZ}{suffix}.db", time.replace(microsecond=0), origin)
 
 
+def cluster_of(origin: str) -> str:
+    """Return the id of an origin's cluster, without its count of recoveries."""
+    return origin.partition("r")[0]
+
+
 def backups_among(names: Iterable[str]) -> list[Backup]:
     """Return the files that have the name of a scheduled backup. Renaming a file therefore exempts it."""
     backups = []

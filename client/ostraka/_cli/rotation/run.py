@@ -16,8 +16,14 @@ from ostraka._cli.rotation.retention import Backup, by_creation, by_date, retain
 from ostraka._cli.session import Failure
 from ostraka._util import presence
 from ostraka._util.atomic_file import rename_durably
+from ostraka.backup.errors import BackupDamaged, NotABackup
 
 NOT_UPLOADED: Final = "not-uploaded.db"
+
+_DAMAGED: Final = "it is damaged or is not a backup"
+
+type Verify = Callable[[str], object]
+"""Checks the file at a path before it is deleted. It raises OSError if the file must stay."""
 
 
 class Rotation:
@@ -84,7 +90,7 @@ class Rotation:
             self._directory.add(pending, rescued)
             self._report(f"Renamed {pending}, which is not a backup of this cluster, to {rescued.name}")
 
-    def prune(self, new: Backup) -> None:
+    def prune(self, new: Backup, verify: Verify = lambda path: None) -> None:
         """Delete the expired backups. An error does not stop the other deletions, and raises Failure at the end."""
         errors = list[OSError]()
 
@@ -92,7 +98,7 @@ class Rotation:
         locations = [self._directory] if self._remote is None else [self._directory, self._remote]
         for location in locations:
             try:
-                errors.extend(self._prune(location, new))
+                errors.extend(self._prune(location, new, verify))
             except OSError as error:
                 errors.append(error)
 
@@ -103,7 +109,7 @@ class Rotation:
                 Exit.DEGRADED,
             )
 
-    def _prune(self, location: Location, new: Backup) -> Iterator[OSError]:
+    def _prune(self, location: Location, new: Backup, verify: Verify) -> Iterator[OSError]:
         """Delete the expired backups of one location, and yield the errors that concern single files."""
         if location.keep is None:
             return
@@ -125,7 +131,7 @@ class Rotation:
         # All decisions precede the first deletion, because a decision may have to open other expired files.
         deletable = []
         for backup in expired:
-            why = _reason_to_keep(location, backup, orders=(date_order, creation_order))
+            why = _reason_to_keep(location, backup, verify, orders=(date_order, creation_order))
             if why is None:
                 deletable.append(backup)
             else:
@@ -146,15 +152,22 @@ class Rotation:
         location.order.write(name for name in names if name not in deleted)
 
 
-def _reason_to_keep(location: Location, backup: Backup, orders: Sequence[Sequence[Backup]]) -> str | None:
+def _reason_to_keep(
+    location: Location, backup: Backup, verify: Verify, orders: Sequence[Sequence[Backup]]
+) -> str | None:
     """Return why an expired backup must stay, or None if a newer one supersedes it in each of the `orders`."""
     try:
         if location.origin(backup) is None:
-            return "it is damaged or is not a backup"
+            return _DAMAGED
         if not all(location.is_superseded(backup, order) for order in orders):
             return "it belongs to another cluster or predates a recovery"
+        verify(location.path(backup))
+    except NotABackup, BackupDamaged:
+        return _DAMAGED
+    except InterruptedError:  # The command is stopping.
+        raise
     except OSError as error:  # The object may be in an archive tier, for example.
-        return f"its cluster is unknown ({error})"
+        return f"it cannot be read ({error})"
     return None
 
 

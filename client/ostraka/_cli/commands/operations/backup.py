@@ -19,37 +19,44 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import BinaryIO, Final
 
 import click
 from click.core import ParameterSource
 
-from ostraka._cli.backup_input import backup_argument, require_sqlite_utils
-from ostraka._cli.backup_report import report_creation, report_update
+from ostraka._cli.backup_input import require_sqlite_utils
+from ostraka._cli.backup_report import report_creation, report_new_file, report_update
 from ostraka._cli.commands.operations.backup_file import info, query, verify
 from ostraka._cli.exits import SIGNAL_BASE, Exit
 from ostraka._cli.output.console import note, printable, warn
 from ostraka._cli.output.files import is_stream, opened
 from ostraka._cli.output.progress import progress
-from ostraka._cli.parameters import PathType, Seconds
+from ostraka._cli.parameters import PathType, Seconds, as_bad_parameter
 from ostraka._cli.process.signals import SignalExitCode, Signals
 from ostraka._cli.session import Failure, Session, pass_session
 from ostraka._cli.unreachable import OutageReport
 from ostraka._util.clock import SystemWallClock
+from ostraka._util.parsing import numbers
 from ostraka._util.unix_time import datetime_of
 from ostraka.backup.model import Cut
 from ostraka.errors import OstrakaError
+lazy from ostraka._cli.rotation.continuous import ContinuousBackup, Options, Reports
 lazy from ostraka._cli.rotation.locations import Directory, Remote
 lazy from ostraka._cli.rotation.run import Rotation
 lazy from ostraka.aio import Client
 lazy from ostraka.backup._confirmation import BackupContradicted
 lazy from ostraka.backup.create import create_backup, create_stale_backup
-lazy from ostraka.backup.job import BackupRejected, Observer, Result, record
+lazy from ostraka.backup.job import BackupRejected, Job, Observer, Result, in_thread, record
 lazy from ostraka.backup.update import INTERVAL_S_MAX, follow_backup, update_backup
 
 COMPRESSED_SUFFIXES: Final = (".gz", ".tgz", ".zst", ".xz", ".bz2", ".lz4", ".zip")
 STDERR_DESCRIPTOR: Final = 2
+DIRECTORY_INTERVAL_S: Final = 5.0
+"""The default time between two cuts with --directory, which keeps the latest cut less than 10 s old."""
+
+_FILE: Final = PathType(dir_okay=False, path_type=Path, allow_dash=True)
 
 _no_confirm = click.option(
     "--no-confirm", is_flag=True, help="Do not compare the rows with the hashes of the replicas, which takes time."
@@ -82,7 +89,7 @@ def backup() -> None:
 
 
 @backup.command()
-@backup_argument
+@click.argument("file", type=_FILE)
 @click.option(
     "--stale",
     is_flag=True,
@@ -316,7 +323,7 @@ def rotate(
         Directory(directory, keep),
         Remote(remote, directory, remote_count) if remote else None,
         timedelta(seconds=period),
-        report=lambda line: note(line) if session.json else click.echo(os.fsencode(line)),
+        report=partial(_report_file, session),
     )
     with rotation.locked() as file:
         began_ms = SystemWallClock().unix_ms()
@@ -328,6 +335,14 @@ def rotate(
         rotation.prune(new)
 
 
+def _report_file(session: Session, line: str) -> None:
+    """Print what has happened to a file of a directory. With --json, standard output has only the cuts."""
+    if session.json:
+        note(line)
+    else:
+        click.echo(os.fsencode(line))
+
+
 def _remote_count(text: str) -> int | None:
     if text == "all":
         return None
@@ -336,20 +351,52 @@ def _remote_count(text: str) -> int | None:
     return int(text)
 
 
+def _size(context: click.Context, parameter: click.Parameter, text: str) -> int:
+    with as_bad_parameter():
+        return numbers.size(text)
+
+
 @backup.command()
-@backup_argument
+@click.argument("file", type=_FILE, required=False)
 @click.option("--follow", is_flag=True, help="Keep running, and add a cut at each interval.")
 @click.option(
     "--interval",
     type=Seconds(min=0, min_open=True),
     default="60s",
     metavar="DURATION",
-    help="The time between two cuts of --follow, such as 10s or 5m. The maximum is 5h. [default: 60s]",
+    help="The time between two cuts of --follow, such as 10s or 5m. The maximum is 5h. "
+    "[default: 60s, or 5s with --directory]",
+)
+@click.option(
+    "--directory",
+    type=PathType(file_okay=False, resolve_path=True, path_type=Path),
+    metavar="DIRECTORY",
+    help="With --follow, create, update and delete the files of this directory, instead of updating FILE.",
+)
+@click.option(
+    "--keep", type=click.IntRange(min=1), metavar="N", help="The number of files to keep. --directory requires it."
+)
+@click.option(
+    "--file-size",
+    default="256MiB",
+    callback=_size,
+    metavar="SIZE",
+    help="With --directory, start a new file when the current one exceeds this size and has doubled. [default: 256MiB]",
 )
 @click.option("--no-verify", is_flag=True, help="Do not verify FILE. This saves time if it is large.")
 @_no_confirm
 @pass_session
-def update(session: Session, file: Path, follow: bool, interval: float, no_verify: bool, no_confirm: bool) -> None:
+def update(
+    session: Session,
+    file: Path | None,
+    follow: bool,
+    interval: float,
+    directory: Path | None,
+    keep: int | None,
+    file_size: int,
+    no_verify: bool,
+    no_confirm: bool,
+) -> None:
     """Add the latest changes to a backup.
 
     The command verifies FILE, and appends a new cut. The earlier cuts can still be restored. If the command fails or is
@@ -360,13 +407,19 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
     command waits during outages, which it reports on standard error, and prints one line for each cut. It also verifies
     FILE again every 24 hours, and compares only one cut a day with the replicas.
 
+    With --directory, the command needs no attention. It creates the first file, and starts a new one every day, or when
+    the current one is large, is damaged or has a gap. It deletes old files by the rules of `ostraka backup rotate`, but
+    never a damaged one. It backs up only the cluster whose files the directory has. See `ostraka docs regions`.
+
     \b
     Exit codes:
       0    The cut was added, or SIGTERM stopped --follow.
       2    FILE is not a backup, is damaged or cannot be written.
-      3    The cluster was unavailable at the start, or for 60 s afterwards.
+      3    The cluster was unavailable at the start, or for 60 s afterwards,
+           or another command is using DIRECTORY.
       4    A new backup is needed: the history has a gap, FILE is stale or from
            another cluster, or `ostraka recover` has changed the cluster.
+           With --directory, it has the files of another cluster.
       9    The replicas contradict the rows of the new cut.
       130  Interrupted by Ctrl-C. After SIGTERM without --follow, the code is 143.
 
@@ -374,14 +427,30 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
     Examples:
       ostraka backup update shop.db
       ostraka backup update shop.db --follow --interval 10s
+      ostraka backup update --follow --directory /var/backups/shop --keep 3
     """
-    if not follow and click.get_current_context().get_parameter_source("interval") is not ParameterSource.DEFAULT:
+    if _is_given("interval") and not follow:
         raise click.UsageError("--interval requires --follow")
     if interval > INTERVAL_S_MAX:
         hours = INTERVAL_S_MAX / 3600
         raise click.UsageError(
             f"--interval must be at most {hours:g}h; for longer intervals, schedule `ostraka backup create`"
         )
+
+    if directory is not None:
+        if file is not None or no_verify:
+            raise click.UsageError("--directory cannot be combined with FILE or --no-verify")
+        if not follow or keep is None:
+            raise click.UsageError("--directory requires --follow, and the number of files to keep, such as --keep 3")
+        interval_s = interval if _is_given("interval") else DIRECTORY_INTERVAL_S
+        options = Options(interval_s=interval_s, file_bytes=file_size, should_confirm=not no_confirm)
+        _follow_in_directory(session, Directory(directory, keep), options)
+        return
+
+    if keep is not None or _is_given("file_size"):
+        raise click.UsageError("--keep and --file-size require --directory")
+    if file is None:
+        raise click.UsageError("pass the FILE to update, or --follow with --directory")
     if is_stream(file):
         raise click.UsageError("only a regular file can be updated; save the backup to a file first")
 
@@ -410,6 +479,31 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
         _run(session, following, runs_until_stopped=True)
     else:
         report(_run(session, updating))
+
+
+def _is_given(option: str) -> bool:
+    return click.get_current_context().get_parameter_source(option) is not ParameterSource.DEFAULT
+
+
+def _follow_in_directory(session: Session, directory: Directory, options: Options) -> None:
+    if os.name != "posix":
+        raise click.UsageError("--directory is not available on Windows; update a FILE instead")
+    require_sqlite_utils()
+    directory.root.mkdir(mode=0o700, exist_ok=True)
+
+    reports = Reports(
+        started=partial(report_new_file, session),
+        extended=partial(report_update, session),
+        retired=partial(_report_file, session),
+    )
+    # Several files can be verified at the same time, so there is no progress bar.
+    observer = replace(_observer(lambda count: None), verifying=Observer().verifying)
+
+    async def following(client: Client) -> None:
+        job = Job(client, observer, in_thread, retry_limit_s=inf)
+        await ContinuousBackup(job, directory, options, reports, SystemWallClock()).run()
+
+    _run(session, following, runs_until_stopped=True)
 
 
 class _UpdateBar:

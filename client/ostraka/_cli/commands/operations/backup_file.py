@@ -58,6 +58,7 @@ def verify(session: Session, file: Path) -> None:
 
     The command reads all of FILE, or standard input for `-`, and compares the keys, leases, settings and description of
     every cut with the hashes that were recorded for it. It exits with code 2 if the file cannot be restored.
+    If FILE is a directory of backups, the command checks the newest one.
 
     \b
     Examples:
