@@ -27,6 +27,20 @@ tests:
           - {labels: '{alertname="OstrakaNeverBackedUp", job="new"}', value: 1}
       - {eval_time: 31h, expr: 'count by (alertname, job) (ALERTS)'}
 
+  - name: a continuous backup stops after ten hours and returns an hour later, next to an hourly one
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka-a", instance="n1"}', values: "1x720"}
+      - {series: 'ostraka_last_backup_timestamp_seconds{job="ostraka-a", instance="n1"}', values: "1+60x599 36000x59 39600+60x60"}
+      - {series: 'ostraka_last_backup_timestamp_seconds{job="ostraka-b", instance="n1"}', values: "1x539 32400x59 36000x59 39600x60"}
+    promql_expr_test:
+      - {eval_time: 10h, expr: 'count by (alertname, job) (ALERTS)'}
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 10h30m
+        exp_samples:
+          - {labels: '{alertname="OstrakaContinuousBackupStopped", job="ostraka-a"}', value: 1}
+      - {eval_time: 11h, expr: 'count by (alertname, job) (ALERTS)'}
+
   # Group 1 is compared daily, by n1 and then by n2. Group 2 is compared only once, group 3 never, and group 4 appears on the third day.
   - name: comparisons of rows that stop or never start, and a repair
     interval: 5m

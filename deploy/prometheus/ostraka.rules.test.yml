@@ -127,9 +127,47 @@ tests:
         exp_samples:
           - {labels: '{alertname="OstrakaNoQuorum", job="ostraka-a"}', value: 1}
           - {labels: '{alertname="OstrakaNodeNotReady", job="ostraka-a"}', value: 1}
+          - {labels: '{alertname="OstrakaNotServing", job="ostraka-a"}', value: 1}
           - {labels: '{alertname="OstrakaNodeDown", job="ostraka-a"}', value: 2}
           - {labels: '{alertname="OstrakaNoQuorum", job="ostraka-b"}', value: 1}
           - {labels: '{alertname="OstrakaNodeDown", job="ostraka-b"}', value: 2}
+
+  - name: a node starts without its data, and a restore then takes five minutes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x20"}
+      - {series: 'ostraka_ready{job="ostraka", instance="n1"}', values: "1 0x3 1x15"}
+      - {series: 'ostraka_group_leader{job="ostraka", instance="n1", group="1"}', values: "1 stale _x3 1x15"}
+      - {series: 'ostraka_group_restoring{job="ostraka", instance="n1", group="1"}', values: "0 stale _x3 1x4 0x10"}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="OstrakaNotServing"}', value: 1}
+      - expr: 'count_over_time(ALERTS{alertstate="firing"}[20m])'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="OstrakaNotServing", alertstate="firing", job="ostraka", severity="critical"}', value: 8}
+
+  - name: the backlogs of a queue with a visible name, and of one with a pseudonym
+    interval: 1m
+    input_series:
+      - {series: 'ostraka_queue_oldest_ready_age_seconds{job="ostraka", instance="n1", queue="mail"}', values: "900x10"}
+      - {series: 'ostraka_queue_oldest_ready_age_seconds{job="ostraka", instance="n1", queue="hidden-3fa8"}', values: "900x10"}
+    alert_rule_test:
+      - alertname: OstrakaQueueBacklog
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: ostraka, queue: mail, severity: warning}
+            exp_annotations:
+              summary: "A job of the queue mail has waited 15m 0s for a worker"
+              description: "The workers have stopped, or are too few. `ostraka queue list` shows the ready and running jobs."
+              runbook: "docs/operate/runbook.md#ostrakaqueuebacklog"
+          - exp_labels: {job: ostraka, queue: hidden-3fa8, severity: warning}
+            exp_annotations:
+              summary: "A job of the queue hidden-3fa8 has waited 15m 0s for a worker"
+              description: "The workers have stopped, or are too few. `ostraka queue list` shows the ready and running jobs. The name is a pseudonym, because Prometheus scrapes without credentials."
+              runbook: "docs/operate/runbook.md#ostrakaqueuebacklog"
 
   - name: a shard has lost two of its three voters, although most nodes are up
     interval: 15s

@@ -87,6 +87,19 @@ groups:
           description: "The node lacks a link to another node, a leader or a store. Its /readyz endpoint gives the reason."
           runbook: "docs/operate/runbook.md#ostrakanodenotready"
 
+      # The first part covers running nodes of which none has a replica, as after the loss of all data. The second part covers a restore.
+      - alert: OstrakaNotServing
+        expr: >-
+          count by (job) (ostraka_ready) unless on (job) ostraka_group_leader
+          or max by (job) (ostraka_group_restoring * ostraka_group_leader) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The nodes of {{ $labels.job }} are running, but have no data to serve"
+          description: "The nodes have started without their data, or a restore has not finished. Check their volumes, and do not run `ostraka init` if they have had data."
+          runbook: "docs/operate/runbook.md#ostrakanotserving"
+
       # The first part counts the voters of each group. The second part covers nodes that have not opened their replicas yet.
       - alert: OstrakaNoQuorum
         expr: >-
@@ -418,7 +431,7 @@ groups:
           severity: warning
         annotations:
           summary: "The prefix {{ $labels.prefix }} uses {{ $value | humanizePercentage }} of its quota"
-          description: "Writes that add data will be rejected at 100 %. Delete keys, or raise the quota with `ostraka quota set`."
+          description: "Writes that add data will be rejected at 100 %. Delete keys, or raise the quota with `ostraka quota set`.{{ if match `^hidden-` $labels.prefix }} The name is a pseudonym, because Prometheus scrapes without credentials.{{ end }}"
           runbook: "docs/operate/runbook.md#ostrakaquotanearlyreached"
 
       - alert: OstrakaQuotaExceeded
@@ -430,7 +443,7 @@ groups:
           severity: warning
         annotations:
           summary: "The prefix {{ $labels.prefix }} has reached its quota"
-          description: "Writes that add data to it are rejected. Delete keys, or raise the quota with `ostraka quota set`."
+          description: "Writes that add data to it are rejected. Delete keys, or raise the quota with `ostraka quota set`.{{ if match `^hidden-` $labels.prefix }} The name is a pseudonym, because Prometheus scrapes without credentials.{{ end }}"
           runbook: "docs/operate/runbook.md#ostrakaquotaexceeded"
 
       - alert: OstrakaQueueBacklog
@@ -440,7 +453,7 @@ groups:
           severity: warning
         annotations:
           summary: "A job of the queue {{ $labels.queue }} has waited {{ $value | humanizeDuration }} for a worker"
-          description: "The workers have stopped, or are too few. `ostraka queue list` shows the ready and running jobs."
+          description: "The workers have stopped, or are too few. `ostraka queue list` shows the ready and running jobs.{{ if match `^hidden-` $labels.queue }} The name is a pseudonym, because Prometheus scrapes without credentials.{{ end }}"
           runbook: "docs/operate/runbook.md#ostrakaqueuebacklog"
 
       - alert: OstrakaClockOffset
@@ -589,6 +602,20 @@ groups:
           summary: "The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old"
           description: "A restore would lose all writes since then. Read the log of the backup job."
           runbook: "docs/operate/runbook.md#ostrakabackupold"
+
+      # The second part recognizes a continuous backup. Only cuts that are less than 3 minutes apart reach its threshold.
+      - alert: OstrakaContinuousBackupStopped
+        expr: >-
+          time() - max by (job) (ostraka_last_backup_timestamp_seconds) > 600
+          and max by (job) (ostraka_last_backup_timestamp_seconds) > 0
+          and max by (job) (changes(ostraka_last_backup_timestamp_seconds[1d])) > 500
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The continuous backup of {{ $labels.job }} has added no cut for {{ $value | humanizeDuration }}"
+          description: "A restore would lose all writes since then. Read the log of `ostraka backup update --follow`."
+          runbook: "docs/operate/runbook.md#ostrakacontinuousbackupstopped"
 
       # The second part gives a new cluster 26 hours. Unlike `for`, it does not start again when Prometheus or the cluster was down.
       - alert: OstrakaNeverBackedUp
