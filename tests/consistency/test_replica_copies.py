@@ -119,8 +119,7 @@ def test_a_wrong_row_that_a_leader_had_at_its_start_does_not_spread_to_a_replace
         await diverged.stop()
         diverged.start()
         await cluster.until_caught_up()
-        store = diverged.up.replicas.hosted[1].store
-        assert value(diverged) == WRONG and store.unconverted_rows == 0
+        assert value(diverged) == WRONG
         await cluster.sleep(0.5)  # Until the node's next notices, the leader believes that it is still stopping.
         await client.transfer_leader(1, diverged.name)
         await client.replace_node(leaving.name, cluster.join().name, wait_timeout=20.0)

@@ -155,11 +155,10 @@ class DiskMonitor:
         self._reserve.backlog_bytes = self._driver.backlog_bytes
         self._reserve.history_bytes = sum(hosted.history_bytes for hosted in replicas)
 
-        is_full = self._reserve.refusal is not None
         for hosted in replicas:
             rejects_data = self.shortage(hosted.group) is not None
             is_low = self.recovery.needs_space or hosted.group.id in self.recovery.copies.shrinking
-            hosted.conserve_space(is_low=is_low, is_full=is_full, rejects_data=rejects_data)
+            hosted.conserve_space(is_low=is_low, rejects_data=rejects_data)
         self.recovery.is_log_in_memory = self._files.is_log_in_memory
         self.recovery.check()
 

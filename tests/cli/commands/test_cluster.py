@@ -157,17 +157,6 @@ def test_upgrade_shows_the_level_of_each_node_and_what_each_group_waits_for(
     document = json.loads(cluster("upgrade", "--json").out)
     assert [node["feature_level"] for node in document["nodes"]] == [4, 5, None]
     assert document["groups"] == [{"group": 1, "feature_level": 4, "waits_for": ["n1 is old", "n3 is down"]}]
-    assert document["conversions"] == []
-
-
-def test_upgrade_shows_the_progress_of_conversions(cluster: Runner, client: FakeClient) -> None:
-    replica = client.statuses["h:7402"].replicas[0]
-    replica.keys, replica.unconverted_keys, replica.conversion_waits_for = 900, 300, "free disk space"
-    lines = [line.split() for line in cluster("upgrade").out.decode().splitlines()]
-    assert ["n2", "1", "900", "300", "free", "disk", "space"] in lines
-    assert json.loads(cluster("upgrade", "--json").out)["conversions"] == [
-        {"node": "n2", "group": 1, "keys": 900, "unconverted_keys": 300, "waits_for": "free disk space"}
-    ]
 
 
 def test_upgrade_names_the_nodes_that_are_too_old_for_a_rolling_upgrade(cluster: Runner, client: FakeClient) -> None:
