@@ -475,8 +475,6 @@ class ReplicaStatus(_message.Message):
     LOCKS_HELD_FIELD_NUMBER: _builtins.int
     LOCK_WAITERS_FIELD_NUMBER: _builtins.int
     RESTORING_FIELD_NUMBER: _builtins.int
-    UNCONVERTED_KEYS_FIELD_NUMBER: _builtins.int
-    CONVERSION_WAITS_FOR_FIELD_NUMBER: _builtins.int
     RECOUNTING_FIELD_NUMBER: _builtins.int
     SPLIT_WAITS_FOR_FIELD_NUMBER: _builtins.int
     HISTORY_BYTES_FIELD_NUMBER: _builtins.int
@@ -520,10 +518,6 @@ class ReplicaStatus(_message.Message):
     """The number of clients that wait for a lock in the shard."""
     restoring: _builtins.str
     """Names the backup while the shard is closed for a restore, and is empty otherwise."""
-    unconverted_keys: _builtins.int
-    """The number of keys that the store has yet to convert to a new layout after an upgrade."""
-    conversion_waits_for: _builtins.str
-    """The reason why that conversion makes no progress, or empty if it does."""
     recounting: _builtins.bool
     """True while `keys` is wrong, because the store is being divided after a split."""
     split_waits_for: _builtins.str
@@ -571,8 +565,6 @@ class ReplicaStatus(_message.Message):
         locks_held: _builtins.int = ...,
         lock_waiters: _builtins.int = ...,
         restoring: _builtins.str = ...,
-        unconverted_keys: _builtins.int = ...,
-        conversion_waits_for: _builtins.str = ...,
         recounting: _builtins.bool = ...,
         split_waits_for: _builtins.str = ...,
         history_bytes: _builtins.int | None = ...,
@@ -580,7 +572,7 @@ class ReplicaStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_history_bytes", b"_history_bytes", "history_bytes", b"history_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_bytes", b"_history_bytes", "applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "conversion_waits_for", b"conversion_waits_for", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "history_bytes", b"history_bytes", "keys", b"keys", "last_leader_node", b"last_leader_node", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "recounting", b"recounting", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "split_waits_for", b"split_waits_for", "state_digest", b"state_digest", "unconverted_keys", b"unconverted_keys", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_bytes", b"_history_bytes", "applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "history_bytes", b"history_bytes", "keys", b"keys", "last_leader_node", b"last_leader_node", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "recounting", b"recounting", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "split_waits_for", b"split_waits_for", "state_digest", b"state_digest", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history_bytes: _TypeAlias = _typing.Literal["history_bytes"]  # noqa: Y015
     _WhichOneofArgType__history_bytes: _TypeAlias = _typing.Literal["_history_bytes", b"_history_bytes"]  # noqa: Y015
