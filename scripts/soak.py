@@ -28,6 +28,7 @@ PARTS = (
     ),
     _scenario("power-loss", "Checks that a data directory opens intact after a power loss at each kind of sync point."),
     _scenario("real-data", "Loads a real data set, kills all nodes, and compares the data bit for bit."),
+    _scenario("region-loss", "Loses all nodes under load, restores their continuous backup, and measures the loss."),
     _scenario("idle", "Checks the CPU and memory use of an idle cluster."),
     _scenario("stop", "Stops the leader or transfers leadership under load. Checks pauses and lost writes."),
     _scenario("away", "Checks that a replica catches up from a snapshot under load."),
