@@ -68,7 +68,7 @@ def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFi
         block = rows[first : first + BLOCK_ROWS_MAX]
         has_references = min(map(_VERSION, block)) < 0  # A negative version number marks a `REFERENCE`.
         if has_references:
-            block = block[: rows_to_reach([_referenced_bytes(row) for row in block], REFERENCED_BYTES_MAX)]
+            block = block[: rows_to_reach(_referenced_bytes(block), REFERENCED_BYTES_MAX)]
 
         row_bytes = ROW_BYTES + (_lease_column(1).size if any(map(_LEASE, block)) else 0)
         running_sizes = list(accumulate([row_bytes + len(row[KEY]) + len(row[VALUE]) for row in block]))
@@ -85,12 +85,9 @@ def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFi
         first += count
 
 
-def _referenced_bytes(row: PastFields) -> int:
-    """Return the size of the value that a version references, or 0 if the version contains its value."""
-    if row[VERSION] >= 0:
-        return 0
-    _id, size, _value_crc = REFERENCE.unpack(row[VALUE])
-    return int(size)
+def _referenced_bytes(rows: Sequence[PastFields]) -> list[int]:
+    """Return the size of the value that each version references, or 0 for a version that contains its value."""
+    return [REFERENCE.unpack(row[VALUE])[1] if row[VERSION] < 0 else 0 for row in rows]
 
 
 def _filling_bytes(cell_bytes: int, page_bytes: int) -> int:
