@@ -43,6 +43,7 @@ from bench.operations import (
     with_progress,
 )
 from bench.steady_load import VALUE_BYTES, SteadyLoad, key, key_range
+from ostraka import Position
 from ostraka.aio import Client
 from ostraka.errors import Retryable
 from ostraka.v1.cluster_pb2 import ReplicaStatus
@@ -101,7 +102,8 @@ async def _replay(site: Site, cluster: Cluster) -> Sample:
         changes = min(REPLAYED_CHANGES, site.keys)
         received = 0
         began = perf_counter()
-        async with client.watch(prefix="", after=revision - changes, until=revision) as watch:
+        start = Position.at(revision - changes, "", "")
+        async with client.watch(prefix="", after=start, until=revision) as watch:
             async for _ in watch:
                 received += 1
         if received < 0.99 * changes:

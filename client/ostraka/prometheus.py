@@ -39,6 +39,9 @@ _RETRIES: Final = Family("ostraka_client_retries", "Number of requests that were
 _LOSSES: Final = Family(
     "ostraka_client_leases_lost", "Number of locks, leases, jobs and registrations lost.", "counter"
 )
+_STALLS: Final = Family(
+    "ostraka_client_watch_stalls", "Number of times that a shard or a transaction has held a watch back.", "counter"
+)
 _BOUNDS_S: Final = 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, inf
 """The upper bounds of the histogram's buckets."""
 
@@ -108,10 +111,11 @@ class _Recorder:
         self._histograms: dict[str, _Histogram] = {}
         """The histogram of each operation that has been recorded."""
         self._retries = self._series(_RETRIES, "_total")
+        self._stalls = self._series(_STALLS, "_total")
         self._losses = {kind: self._series(_LOSSES, "_total", kind=kind) for kind in get_args(LeaseKind)}
 
         # Prometheus sees the first increase of a counter only if it has scraped the zero.
-        self._tallies.add((series, 0) for series in (self._retries, *self._losses.values()))
+        self._tallies.add((series, 0) for series in (self._retries, self._stalls, *self._losses.values()))
 
     def record_call(self, operation: str, outcome: str, seconds: float) -> None:
         buckets, total = self._histograms.get(operation) or self._new_histogram(operation)
@@ -124,6 +128,9 @@ class _Recorder:
 
     def record_loss(self, kind: LeaseKind) -> None:
         self._tallies.add([(self._losses[kind], 1)])
+
+    def record_stall(self) -> None:
+        self._tallies.add([(self._stalls, 1)])
 
     def samples(self) -> Iterator[tuple[Series, float]]:
         """Yield the current samples. In multiprocess mode there are none, because the files have them."""

@@ -13,6 +13,7 @@ from ostraka.errors import OutOfBounds
 from ostraka.txn import Count, Delete, Get, Increment, Put
 from ostraka.v1.access_pb2 import READ, AccessGrant
 from ostraka_server.coordination import cuts, late_keys
+from ostraka_server.machine.mvcc.stamps import origin_of
 from tests.coordination.late_parts import now_ms, resolves_withheld, with_late_key
 from tests.simulation.stack.helpers.access_setup import new_user, token_of, turn_on
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
@@ -95,6 +96,22 @@ def test_a_part_that_is_staged_before_the_upgrade_and_resolved_after_it_is_late(
         await assert_has_only_the_transaction(client, await snapshot(client, at_ms, takes_ahead=True))
 
     run(scenario, size=1, older_releases=True)
+
+
+def test_a_get_at_a_time_waits_only_for_a_part_that_was_staged_by_then() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        before_ms = now_ms(cluster)
+        await cluster.sleep(0.1)
+        async with resolves_withheld():
+            await client.txn(then=[Put("a", ""), Put("y", "")])
+            await cluster.sleep(0.1)
+            assert await client.get("y", at=before_ms / 1000) is None
+            reading = asyncio.create_task(client.get("y", at=now_ms(cluster) / 1000))
+            await cluster.sleep(0.1)
+        assert await reading is not None
+
+    run(scenario)
 
 
 def test_a_cache_begins_and_continues_at_a_position_with_revisions_ahead() -> None:
@@ -191,8 +208,12 @@ def test_a_resolved_revision_has_the_time_and_the_revision_of_its_commit(callers
         anchor, other = (cluster.groups(cluster.group_numbers[index])[0].machine for index in (1, -1))
         parts = [part for part, _ in other.stamps.unresolved_at(committed)]
         origins = {part.after + n: origin for part in parts for n, origin in enumerate(part.origins, 1)}
-        expected = {other.get(b"y%d" % n).mod_revision: anchor.get(b"a%d" % n).mod_revision for n in range(callers)}
+        expected = {
+            other.get(b"y%d" % n).mod_revision: origin_of(anchor.get(b"a%d" % n).mod_revision) for n in range(callers)
+        }
         assert origins == expected
-        assert all(anchor.stamps.revision_at(part.time, anchor.revision) == part.origins[-1] for part in parts)
+        assert all(
+            origin_of(anchor.stamps.revision_at(part.time, anchor.revision)) == part.origins[-1] for part in parts
+        )
 
     run(scenario, size=1)

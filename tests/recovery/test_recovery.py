@@ -126,7 +126,7 @@ def test_positions_in_the_lost_history_are_rejected_and_earlier_ones_continue() 
         survivor = lost.pop()
         kept = (await client.put("key", "kept")).revision
         await cluster.sleep(2.0)
-        async with client.watch(prefix="", after=kept) as watch:
+        async with client.watch("key", after=kept) as watch:
             cluster.cut_off([survivor], FOREVER_S)
             await cluster.sleep(4.0)
             gone, before = (await client.put("key", "gone")).revision, await token(client)
@@ -144,10 +144,10 @@ def test_positions_in_the_lost_history_are_rejected_and_earlier_ones_continue() 
             await client.get("key", revision=gone)
         assert (await client.get("key", revision=error.value.compact_revision)).value == b"kept"
         assert (await client.get("key", revision=kept)).value == b"kept"
-        async with client.watch(prefix="", after=kept, until=gone) as watch:
+        async with client.watch("key", after=kept, until=gone) as watch:
             with pytest.raises(Compacted, match="was lost"):
                 await watch.poll(20)
-        async with client.watch(prefix="", after=kept) as watch:
+        async with client.watch("key", after=kept) as watch:
             assert (await watch.poll(20)).value == b"new 0"
         assert await token(client) > before
 

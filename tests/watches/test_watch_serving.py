@@ -402,7 +402,7 @@ def test_invalid_requests_are_rejected_with_their_reasons() -> None:
         ({"key": b"a", "after": position()}, "position is invalid"),
         ({"key": b"a", "after": position(b"b")}, "does not cover"),
         ({**ALL, "after": many}, "more parts"),
-        ({**ALL, "after_revision": 2}, "shard"),
+        ({**ALL, "after_revision": 2, "unordered": True}, "shard"),
     ]
     future = [
         {"key": b"a", "after_revision": 99},

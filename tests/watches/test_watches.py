@@ -1,6 +1,7 @@
 """Watches of the SDK against a simulated cluster."""
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -216,11 +217,12 @@ def test_a_revision_number_is_accepted_only_if_the_keys_were_in_one_shard_at_tha
         shared = (await client.put("a", "")).revision
         await client.split("m")
         later = [(await client.put(key, "")).revision for key in "bxy"][1]
-        assert sorted(event.key for event in await drain(client.watch(prefix="", after=shared))) == [b"b", b"x", b"y"]
-        assert [event.key for event in await drain(client.watch("m", "z", after=later))] == [b"y"]
+        watch = partial(client.watch, ordered=False)
+        assert sorted(event.key for event in await drain(watch(prefix="", after=shared))) == [b"b", b"x", b"y"]
+        assert [event.key for event in await drain(watch("m", "z", after=later))] == [b"y"]
         for options in ({"after": later}, {"after": shared, "until": later}):
             with pytest.raises(InvalidRequest, match="position"):
-                await client.watch(prefix="", **options)
+                await watch(prefix="", **options)
 
     run(scenario, size=1)
 

@@ -60,6 +60,7 @@ class Store(KeyStore, Protocol):
         prefix: bytes = ...,
         after: Position | None = None,
         only: Literal["delete"] = ...,
+        ordered: Literal[False],
     ) -> Watch: ...
 
 

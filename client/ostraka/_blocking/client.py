@@ -331,6 +331,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         initial: bool = False,
         prev_kv: bool = False,
         only: Literal["put", "delete"] | None = None,
+        ordered: bool = True,
         on_error: Callable[[Exception], object] | None = None,
         start_in_background: bool = False,
         timeout: Duration | None = None,
@@ -370,7 +371,15 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         """
         self = self._here()
         watch = functools.partial(
-            self._inner.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only
+            self._inner.watch,
+            key,
+            end,
+            prefix=prefix,
+            after=after,
+            initial=initial,
+            prev_kv=prev_kv,
+            only=only,
+            ordered=ordered,
         )
         watch(timeout=timeout)  # This validates the arguments now, and sends nothing.
 

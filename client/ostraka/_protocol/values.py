@@ -50,7 +50,7 @@ class Event(NamedTuple):
     value: bytes
     """The new value. It is empty for a delete."""
     revision: int
-    """The revision of the key's shard that made the change. One transaction or range delete has one revision."""
+    """The revision of the key's shard that made the change. A transaction has one revision in each shard."""
     create_revision: int = 0
     """The revision at which the key was created, or 0 for a delete."""
     version: int = 0
@@ -61,6 +61,8 @@ class Event(NamedTuple):
     """The key before the change, if the watch requested it and the key existed."""
     initial: bool = False
     """True if the event is part of the state at the start of the watch, instead of a change."""
+    more: bool = False
+    """True if the next event belongs to the same transaction. It is False in the initial state."""
 
     @property
     def text(self) -> str:

@@ -50,9 +50,32 @@ class SnapshotRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Changes(_message.Message):
+        """The changes up to a revision in the shard of a key."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        REVISION_FIELD_NUMBER: _builtins.int
+        key: _builtins.bytes
+        revision: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.bytes = ...,
+            revision: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "revision", b"revision"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     RANGES_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     TAKES_AHEAD_FIELD_NUMBER: _builtins.int
+    INCLUDES_FIELD_NUMBER: _builtins.int
     at_unix_ms: _builtins.int
     """Chooses a snapshot of the past. See GetRequest.at_unix_ms."""
     takes_ahead: _builtins.bool
@@ -61,16 +84,23 @@ class SnapshotRequest(_message.Message):
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotRequest.Range]:
         """1 to 4096 ranges, in ascending order and without overlaps."""
 
+    @_builtins.property
+    def includes(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotRequest.Changes]:
+        """If this is not empty, the snapshot need not be fresh, but only has to include these changes. Watches can then share
+        a snapshot that the node has taken already.
+        """
+
     def __init__(
         self,
         *,
         ranges: _abc.Iterable[Global___SnapshotRequest.Range] | None = ...,
         at_unix_ms: _builtins.int = ...,
         takes_ahead: _builtins.bool = ...,
+        includes: _abc.Iterable[Global___SnapshotRequest.Changes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "ranges", b"ranges", "takes_ahead", b"takes_ahead"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "includes", b"includes", "ranges", b"ranges", "takes_ahead", b"takes_ahead"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

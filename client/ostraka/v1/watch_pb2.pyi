@@ -35,12 +35,13 @@ class WatchRequest(_message.Message):
     NO_PUTS_FIELD_NUMBER: _builtins.int
     NO_DELETES_FIELD_NUMBER: _builtins.int
     TAKES_AHEAD_FIELD_NUMBER: _builtins.int
+    UNORDERED_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key, or the first key of the range. It must not be empty; use one zero byte to start at the lowest key."""
     range_end: _builtins.bytes
     """The exclusive end of the range, as in RangeRequest. If it is empty, only `key` is watched."""
     after_revision: _builtins.int
-    """A revision, at least 1. The range must have been in one shard at that revision."""
+    """A revision, at least 1. A range needs `unordered` for a higher one, and must have been in one shard then."""
     until_revision: _builtins.int
     initial: _builtins.bool
     """First delivers the keys that exist at the start, as puts in responses that have `initial` set."""
@@ -52,6 +53,10 @@ class WatchRequest(_message.Message):
     """Omits deletes."""
     takes_ahead: _builtins.bool
     """See RangeRequest.takes_ahead."""
+    unordered: _builtins.bool
+    """Delivers each shard's changes as they arrive, in revision order. The stream then continues while another shard is
+    down, but delivers a cross-shard transaction in parts, and may deliver an effect before its cause.
+    """
     @_builtins.property
     def after(self) -> _common_pb2.Position:
         """A position from a watch or from a range read. It must cover the range."""
@@ -72,10 +77,11 @@ class WatchRequest(_message.Message):
         no_puts: _builtins.bool = ...,
         no_deletes: _builtins.bool = ...,
         takes_ahead: _builtins.bool = ...,
+        unordered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_revision", b"after_revision", "start", b"start", "stop", b"stop", "until", b"until", "until_revision", b"until_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_revision", b"after_revision", "initial", b"initial", "key", b"key", "no_deletes", b"no_deletes", "no_puts", b"no_puts", "prev_kv", b"prev_kv", "range_end", b"range_end", "start", b"start", "stop", b"stop", "takes_ahead", b"takes_ahead", "until", b"until", "until_revision", b"until_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_revision", b"after_revision", "initial", b"initial", "key", b"key", "no_deletes", b"no_deletes", "no_puts", b"no_puts", "prev_kv", b"prev_kv", "range_end", b"range_end", "start", b"start", "stop", b"stop", "takes_ahead", b"takes_ahead", "unordered", b"unordered", "until", b"until", "until_revision", b"until_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_start: _TypeAlias = _typing.Literal["after", "after_revision"]  # noqa: Y015
     _WhichOneofArgType_start: _TypeAlias = _typing.Literal["start", b"start"]  # noqa: Y015
@@ -100,10 +106,13 @@ class WatchResponse(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     INITIAL_FIELD_NUMBER: _builtins.int
     FRAGMENT_FIELD_NUMBER: _builtins.int
+    WAITING_FOR_FIELD_NUMBER: _builtins.int
     initial: _builtins.bool
     """True if the events are part of the initial state, instead of changes."""
     fragment: _builtins.bool
-    """True if the events of one revision exceed the size of a response. The next response continues that revision."""
+    """True if the events of one transaction exceed the size of a response. The next response continues that transaction."""
+    waiting_for: _builtins.str
+    """Names the shard or the transaction that holds later events back, if the watch has been stalled for about 2 seconds."""
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event]: ...
     @_builtins.property
@@ -117,10 +126,11 @@ class WatchResponse(_message.Message):
         position: _common_pb2.Position | None = ...,
         initial: _builtins.bool = ...,
         fragment: _builtins.bool = ...,
+        waiting_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "fragment", b"fragment", "initial", b"initial", "position", b"position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "fragment", b"fragment", "initial", b"initial", "position", b"position", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -148,7 +158,17 @@ class Event(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     KV_FIELD_NUMBER: _builtins.int
     PREV_KV_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     kind: Global___Event.Kind.ValueType
+    more: _builtins.bool
+    """True if the next event belongs to the same transaction. Only a WatchResponse sets it, except in the initial state."""
+    time: _builtins.int
+    """The logical time of the commit. Only a ChangesResponse sets it and `origin`, which together are the event's stamp.
+    All events of a transaction have one stamp, and a cause has a lower stamp than its effect.
+    """
+    origin: _builtins.int
     @_builtins.property
     def kv(self) -> _common_pb2.KeyValue:
         """The key after the change. For a delete, only `key` and `mod_revision` are set."""
@@ -163,10 +183,13 @@ class Event(_message.Message):
         kind: Global___Event.Kind.ValueType = ...,
         kv: _common_pb2.KeyValue | None = ...,
         prev_kv: _common_pb2.KeyValue | None = ...,
+        more: _builtins.bool = ...,
+        time: _builtins.int = ...,
+        origin: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["kv", b"kv", "prev_kv", b"prev_kv"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "kv", b"kv", "prev_kv", b"prev_kv"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "kv", b"kv", "more", b"more", "origin", b"origin", "prev_kv", b"prev_kv", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -180,6 +203,29 @@ class ChangesRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Stamps:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StampsEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ChangesRequest._Stamps.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        NEVER: ChangesRequest._Stamps.ValueType  # 0
+        IF_NEEDED: ChangesRequest._Stamps.ValueType  # 1
+        """For a range in one shard. A response without stamps is in order, and precedes all changes that are yet to come."""
+        ALWAYS: ChangesRequest._Stamps.ValueType  # 2
+        LISTING_LATE: ChangesRequest._Stamps.ValueType  # 3
+        """Like ALWAYS, but `floor` disregards the revisions in `late`."""
+
+    class Stamps(_Stamps, metaclass=_StampsEnumTypeWrapper):
+        """When a response has stamps and a `floor`. Changes from below feature level 18 have no stamps."""
+
+    NEVER: ChangesRequest.Stamps.ValueType  # 0
+    IF_NEEDED: ChangesRequest.Stamps.ValueType  # 1
+    """For a range in one shard. A response without stamps is in order, and precedes all changes that are yet to come."""
+    ALWAYS: ChangesRequest.Stamps.ValueType  # 2
+    LISTING_LATE: ChangesRequest.Stamps.ValueType  # 3
+    """Like ALWAYS, but `floor` disregards the revisions in `late`."""
+
     KEY_FIELD_NUMBER: _builtins.int
     RANGE_END_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
@@ -191,6 +237,7 @@ class ChangesRequest(_message.Message):
     CONTINUING_FIELD_NUMBER: _builtins.int
     WRITE_ORDER_FIELD_NUMBER: _builtins.int
     TIMES_FIELD_NUMBER: _builtins.int
+    STAMPS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key, or the first key of the range. The request goes to the shard of this key."""
     range_end: _builtins.bytes
@@ -212,6 +259,7 @@ class ChangesRequest(_message.Message):
     """Requests `write_indexes`."""
     times: _builtins.bool
     """Requests `written_unix_ms`."""
+    stamps: Global___ChangesRequest.Stamps.ValueType
     def __init__(
         self,
         *,
@@ -226,10 +274,11 @@ class ChangesRequest(_message.Message):
         continuing: _builtins.bool = ...,
         write_order: _builtins.bool = ...,
         times: _builtins.bool = ...,
+        stamps: Global___ChangesRequest.Stamps.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "continuing", b"continuing", "from_key", b"from_key", "key", b"key", "no_deletes", b"no_deletes", "no_puts", b"no_puts", "prev_kv", b"prev_kv", "range_end", b"range_end", "times", b"times", "until", b"until", "write_order", b"write_order"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "continuing", b"continuing", "from_key", b"from_key", "key", b"key", "no_deletes", b"no_deletes", "no_puts", b"no_puts", "prev_kv", b"prev_kv", "range_end", b"range_end", "stamps", b"stamps", "times", b"times", "until", b"until", "write_order", b"write_order"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -250,6 +299,9 @@ class ChangesResponse(_message.Message):
     COMPACT_REVISION_FIELD_NUMBER: _builtins.int
     WRITTEN_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNSETTLED_FIELD_NUMBER: _builtins.int
+    FLOOR_FIELD_NUMBER: _builtins.int
+    LATE_FIELD_NUMBER: _builtins.int
+    STAGED_BY_FIELD_NUMBER: _builtins.int
     through: _builtins.int
     """No event is missing up to this revision. Pass it as `after` in the next request."""
     next_key: _builtins.bytes
@@ -266,6 +318,10 @@ class ChangesResponse(_message.Message):
     """True if the keys at `through` may lack a cross-shard transaction that has committed before some of the events. A
     client that needs a snapshot of them then sends a SnapshotRequest.
     """
+    floor: _builtins.int
+    """No change of these keys after `through` has, or will have, an earlier time. It is 0 only if no event has a stamp."""
+    staged_by: _builtins.int
+    """If an unfinished transaction on these keys determines `floor`, the shard that coordinates it."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -282,6 +338,10 @@ class ChangesResponse(_message.Message):
     def written_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The approximate time of each event, as in Reply. It is empty unless `times` was set and the node supports it."""
 
+    @_builtins.property
+    def late(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.RevisionRange]:
+        """For LISTING_LATE, the revisions after `through` whose transactions have committed before the first of them."""
+
     def __init__(
         self,
         *,
@@ -294,10 +354,13 @@ class ChangesResponse(_message.Message):
         compact_revision: _builtins.int = ...,
         written_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
         unsettled: _builtins.bool = ...,
+        floor: _builtins.int = ...,
+        late: _abc.Iterable[_common_pb2.RevisionRange] | None = ...,
+        staged_by: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "end", b"end", "events", b"events", "header", b"header", "next_key", b"next_key", "through", b"through", "unsettled", b"unsettled", "write_indexes", b"write_indexes", "written_unix_ms", b"written_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "end", b"end", "events", b"events", "floor", b"floor", "header", b"header", "late", b"late", "next_key", b"next_key", "staged_by", b"staged_by", "through", b"through", "unsettled", b"unsettled", "write_indexes", b"write_indexes", "written_unix_ms", b"written_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -28,8 +28,8 @@ if _version_not_supported:
 class WatchStub:
     """Streams the changes to keys.
 
-    Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
-    whole. The changes in different shards are not ordered, even if one transaction made them.
+    Each change is delivered exactly once. The events of a transaction arrive together, also across shards, and an effect
+    arrives after its cause. The revisions of one key ascend, but those of a range need not.
     """
 
     def __init__(self, channel):
@@ -48,8 +48,8 @@ class WatchStub:
 class WatchServicer:
     """Streams the changes to keys.
 
-    Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
-    whole. The changes in different shards are not ordered, even if one transaction made them.
+    Each change is delivered exactly once. The events of a transaction arrive together, also across shards, and an effect
+    arrives after its cause. The revisions of one key ascend, but those of a range need not.
     """
 
     def Watch(self, request, context):
@@ -80,8 +80,8 @@ def add_WatchServicer_to_server(servicer, server):
 class Watch:
     """Streams the changes to keys.
 
-    Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
-    whole. The changes in different shards are not ordered, even if one transaction made them.
+    Each change is delivered exactly once. The events of a transaction arrive together, also across shards, and an effect
+    arrives after its cause. The revisions of one key ascend, but those of a range need not.
     """
 
     @staticmethod

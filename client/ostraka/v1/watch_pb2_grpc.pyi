@@ -29,8 +29,8 @@ GRPC_VERSION: str
 class WatchStub:
     """Streams the changes to keys.
 
-    Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
-    whole. The changes in different shards are not ordered, even if one transaction made them.
+    Each change is delivered exactly once. The events of a transaction arrive together, also across shards, and an effect
+    arrives after its cause. The revisions of one key ascend, but those of a range need not.
     """
 
     @_typing.overload
@@ -47,8 +47,8 @@ class WatchStub:
 class WatchAsyncStub(WatchStub):
     """Streams the changes to keys.
 
-    Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
-    whole. The changes in different shards are not ordered, even if one transaction made them.
+    Each change is delivered exactly once. The events of a transaction arrive together, also across shards, and an effect
+    arrives after its cause. The revisions of one key ascend, but those of a range need not.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -61,8 +61,8 @@ class WatchAsyncStub(WatchStub):
 class WatchServicer(metaclass=_abc_1.ABCMeta):
     """Streams the changes to keys.
 
-    Each change is delivered exactly once. The changes in one shard arrive in revision order, and each revision arrives
-    whole. The changes in different shards are not ordered, even if one transaction made them.
+    Each change is delivered exactly once. The events of a transaction arrive together, also across shards, and an effect
+    arrives after its cause. The revisions of one key ascend, but those of a range need not.
     """
 
     @_abc_1.abstractmethod

@@ -257,7 +257,7 @@ class Matcher(Line):
         def left_s() -> float | None:
             return None if deadline is None else max(0.0, deadline - clock.now())
 
-        watch = self._client.watch(self._keys.jobs, self._keys.end, after=position)
+        watch = self._client.watch(self._keys.jobs, self._keys.end, after=position, ordered=False)
         self._watch = watch
         try:
             while events := await watch.poll_revision(left_s()):

@@ -152,10 +152,11 @@ async def test_a_native_watch_copies_a_large_revision_in_parts(
 ) -> None:
     monkeypatch.setattr(watch_service, "EVENTS_PER_ITERATION", 10)
     events = [Event(kv={"key": key}) for key in KEYS]
-    responses = watch_service._responses(Batch(b"0", b"1", events, 2), Cursor((b"0",), (2,), b"1"), 1 << 20)
+    position = Cursor((b"0",), (2,), b"1")
+    responses = watch_service._responses(Batch(b"0", b"1", events, 2), position, position, 1 << 20)
     response, count = await iterations_of(anext(responses))
     await responses.aclose()
-    assert (list(response.events), response.fragment) == (events, False) and count >= 20
+    assert ([event.kv.key for event in response.events], response.fragment) == (list(KEYS), False) and count >= 20
 
 
 def test_the_pages_of_several_shards_are_merged_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:

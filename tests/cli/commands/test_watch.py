@@ -134,7 +134,7 @@ def test_there_is_no_position_inside_the_initial_state(watch) -> None:
 
 
 def test_until_ends_the_watch_even_before_its_limit(watch) -> None:
-    outcome = watch("--prefix", "a/", "--after", "2", "--until", "4", "--limit", "9", before=changes)
+    outcome = watch("--prefix", "a/", "--unordered", "--after", "2", "--until", "4", "--limit", "9", before=changes)
     assert (outcome.code, outcome.out.splitlines()) == (Exit.OK, CHANGES[1:3])
 
 

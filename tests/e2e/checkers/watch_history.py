@@ -7,6 +7,7 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
 from itertools import zip_longest
+from operator import attrgetter
 
 from ostraka._protocol.values import Event
 
@@ -48,9 +49,11 @@ class CommittedHistory:
         self._state = state
 
     def check_watcher(self, name, events):
-        """Check that a watcher with `prev_kv` has delivered exactly this history, in order."""
+        """Check that a watcher with `prev_kv` has delivered exactly this history, and each key's events in order."""
         delivered = [each for each in events if each.key.startswith(self.prefix) and each.revision <= self.revision]
-        for number, (found, expected) in enumerate(zip_longest(delivered, self.events)):
+        # A late part of a transaction overtakes the lower revisions of other keys.
+        delivered = sorted((each._replace(more=False) for each in delivered), key=attrgetter("key"))
+        for number, (found, expected) in enumerate(zip_longest(delivered, sorted(self.events, key=attrgetter("key")))):
             assert found == expected, f"{name}: event {number} of {self.prefix} is {found} instead of {expected}"
 
 

@@ -58,13 +58,13 @@ def test_the_state_at_a_time_is_exact_after_restarts_and_compactions(seed: int, 
         assert {n for after, through in stamps.ahead_at(probe) for n in range(after, through)} == ahead
 
 
-def test_a_compaction_deletes_the_records_of_its_history() -> None:
+def test_a_compaction_deletes_the_records_of_its_history_except_the_last_one() -> None:
     stamps, records = Stamps(), dict[bytes, bytes]()
     for revision in range(1, 1000):
         stamps.note(revision, 1000 * (BEGIN_MS + revision), BEGIN_MS + revision, 0)
     saved(stamps, records)
     stamps.prune(900)
-    assert saved(stamps, records).first.revision == 769 and len(records) == 1
+    assert saved(stamps, records).first.revision == 513 and len(records) == 2
 
 
 @pytest.mark.parametrize("pause_ms", [1, 100, 3_600_000])

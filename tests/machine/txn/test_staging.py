@@ -16,6 +16,7 @@ from ostraka.v1.transaction_pb2 import (
 )
 from ostraka_server.commands.results import CommitResult, OutcomeResult, Rejected, StagedResult
 from ostraka_server.machine.claims import of_key
+from ostraka_server.machine.mvcc.stamps import origin_of
 from tests import audit
 from tests.machine.commands import delete, numbered, put, register, txn
 from tests.machine.txn.staging import CHILD, GROUP, Shard, attempt, commit, leased, resolve, stage
@@ -127,7 +128,7 @@ def test_anchor_keeps_the_outcome_until_the_forget_command():
     shard, parts = Shard(), [Staged(group=9, slot=4, start=b"x", end=b"y")]
     shard.apply(commit(put(b"a"), staged=parts))
     parts[0].time = shard.machine.timeline.now
-    parts[0].origins.append(shard.machine.revision)
+    parts[0].origins.append(origin_of(shard.machine.revision))
     shard.restart()
     query = Command(outcome=OutcomeRequest(attempt=attempt()))
     (known,) = shard.apply(query)

@@ -62,7 +62,7 @@ class Backlog:
             if len(nearest) < self._window:
                 break
 
-            watch = store.watch(nearest[-1], end, after=scan.position, only="delete")
+            watch = store.watch(nearest[-1], end, after=scan.position, only="delete", ordered=False)
             try:
                 deleted = [event.key for event in await watch.poll_revision()]
             finally:

@@ -216,7 +216,7 @@ class Contention[Won](Acquisition[Won]):
         keys |= {row.key for row in rows if row.create_revision <= self._joined_at}
         keys &= {row.key for row in rows}
 
-        watch = self._store.watch(prefix=prefix, after=scan.position, only="delete")
+        watch = self._store.watch(prefix=prefix, after=scan.position, only="delete", ordered=False)
         try:
             while not is_ready(keys):
                 keys -= {event.key for event in await watch.poll_revision()}

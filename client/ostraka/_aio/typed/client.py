@@ -682,6 +682,16 @@ class TypedWatch[Value](AsyncIterator[TypedEvent[Value]]):
         return self._raw.position
 
     @property
+    def current(self) -> bool:
+        """Whether the watch is running and not held back, as in `Watch.current`."""
+        return self._raw.current
+
+    @property
+    def waiting_for(self) -> str | None:
+        """A description of the shard or the transaction that holds the watch back, or None."""
+        return self._raw.waiting_for
+
+    @property
     def closed(self) -> bool:
         """Whether the watch was closed, or a wait for events has found that it has reached its end position."""
         return self._raw.closed
@@ -692,7 +702,7 @@ class TypedWatch[Value](AsyncIterator[TypedEvent[Value]]):
         return None if event is None else TypedEvent(self._schema, event)
 
     async def poll_revision(self, timeout: Duration | None = None) -> list[TypedEvent[Value]]:
-        """Wait for the next revision, and return all of its events, as `Watch.poll_revision` does."""
+        """Wait for the next transaction, and return all its events, as `Watch.poll_revision` does."""
         return [TypedEvent(self._schema, event) for event in await self._raw.poll_revision(timeout)]
 
     async def events(self, timeout: Duration | None = None) -> AsyncIterator[TypedEvent[Value]]:

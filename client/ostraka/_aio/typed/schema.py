@@ -246,6 +246,11 @@ class TypedEvent[Value]:
         """True if the event is part of the state at the start of the watch, instead of a change."""
         return self.raw.initial
 
+    @property
+    def more(self) -> bool:
+        """True if the next event belongs to the same transaction. It is False in the initial state."""
+        return self.raw.more
+
 
 class BaseTypedClient[Value]:
     """The methods that the typed clients for threads and for asyncio have in common."""

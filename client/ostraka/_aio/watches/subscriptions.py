@@ -22,7 +22,7 @@ from ostraka._aio.watches.seen_keys import SeenKeys
 from ostraka._aio.watches.watch_support import WatchSpec
 from ostraka._core.state.lifecycle import DENIALS, LifeCycle
 from ostraka._protocol.feed.cursor import Cursor
-from ostraka._protocol.feed.feed import Batch, Feed, InitialPage
+from ostraka._protocol.feed.feed import Delivered, Feed, InitialPage
 from ostraka._protocol.position import Position
 from ostraka._protocol.values import Event
 from ostraka._util.waiting import Backoff
@@ -77,6 +77,8 @@ class EventSource:
         self._request = _listing(spec.request) if self._bridges_gaps else spec.request
         """The request of the next attempt."""
         self._delivery: Delivery | None = None
+        self._feed: Feed | None = None
+        """The feed of the latest attempt that has started."""
         self._is_consumer_waiting = False
         """Whether the consumer has handled every event, and is waiting for more."""
         self._waiters: set[object] = set()
@@ -102,6 +104,16 @@ class EventSource:
         delivery = self._delivery
         position = None if delivery is None else delivery.position
         return self._position_before_gap if position is None else position
+
+    @property
+    def is_following(self) -> bool:
+        """Whether an attempt has started, and has not ended."""
+        return not self.is_closed and self._feed is not None and self._feed.is_running
+
+    @property
+    def waiting_for(self) -> str | None:
+        """What holds the current attempt back, or None."""
+        return None if self._feed is None else self._feed.waiting_for
 
     def take(self) -> Event | None:
         """Remove and return the next event, or None if none has arrived. The consumer calls this on any thread."""
@@ -193,6 +205,7 @@ class EventSource:
                 await self._list_keys(feed, cursor)
             delivery = Delivery(cursor, initial=is_reading_state, marks_state=self._follows_state)
             self._delivery = delivery
+            self._feed = feed
             self.life.mark_started()
 
             while True:
@@ -228,7 +241,7 @@ class EventSource:
                 self._seen.end_state(cursor)  # An attempt that has failed may have listed other keys.
                 return
 
-    def _events_for(self, batch: Batch | InitialPage, cursor: Cursor) -> Sequence[watch_pb2.Event]:
+    def _events_for(self, batch: Delivered, cursor: Cursor) -> Sequence[watch_pb2.Event]:
         """Record the keys of a batch, and return the events that the function receives for it.
 
         The missed deletes follow the last page of the state. The position advances only after that page, so a program

@@ -670,23 +670,28 @@ class ClientMethods(Wrapper[aio.Client]):
         initial: bool = False,
         prev_kv: bool = False,
         only: Literal["put", "delete"] | None = None,
+        ordered: bool = True,
         timeout: Duration | None = None,
     ) -> Watch:
         """Watch one key, the keys in [key, end), or all keys with a prefix.
 
-        The watch delivers each change exactly once, and the changes to one key in order. It continues through leader
-        changes, splits and outages. By default it starts after every write that has been acknowledged.
+        The watch delivers each change exactly once, the events of a transaction together, and an effect after its
+        cause. It continues through leader changes, splits and outages. By default it starts after every write that has
+        been acknowledged.
 
         Args:
             key: The key, or the start of the range. Pass a single key that ends in `/` by name.
             end: The end of the range, which is excluded.
             prefix: Watch all keys that start with this, instead of `key` and `end`. An empty prefix watches all keys.
-            after: Deliver the changes after this position, such as a saved `watch.position`. A revision number is
-                enough if the keys were in one shard at that revision.
+            after: Deliver the changes after this position, such as a saved `watch.position`. The number 1 stands for
+                the start of the history. Any other revision number needs a single key, or `ordered=False` and keys that
+                were in one shard at that revision.
             until: End the watch at this position or revision, which must not be in the future. It requires `after`.
             initial: If true, first deliver the keys that exist at the start, as puts.
             prev_kv: If true, each event also has the key's previous value, as `prev`.
             only: Deliver only "put" events or only "delete" events.
+            ordered: If false, deliver each shard's changes as they arrive, in the order of its revisions. The watch
+                then continues while another of its shards is down, but divides cross-shard transactions.
             timeout: The time limit in seconds for each request that starts the watch. To limit the wait for events,
                 use `Watch.poll` or `Watch.events`.
 
@@ -715,6 +720,7 @@ class ClientMethods(Wrapper[aio.Client]):
             initial=initial,
             prev_kv=prev_kv,
             only=only,
+            ordered=ordered,
             timeout=timeout,
         )
         created: Watch = Watch(here._portal, inner)

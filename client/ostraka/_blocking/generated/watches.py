@@ -15,11 +15,23 @@ class WatchMethods(Wrapper[aio.Watch]):
     def position(self) -> Position | None:
         """The position up to which every event has been delivered. Pass it as `after` to resume from there.
 
-        It passes a revision only with the last event of that revision, so a watch that resumes from the middle of a
-        revision delivers the whole revision again. It is None until the watch has started and has delivered its initial
-        state.
+        It passes a transaction only with its last event, so a watch that resumes from the middle of a transaction
+        delivers all of it again. It is None until the watch has started and has delivered its initial state.
         """
         return self._inner.position
+
+    @property
+    def current(self) -> bool:
+        """Whether the watch is running and, as far as the client knows, not held back. A quiet watch is current."""
+        return self._inner.current
+
+    @property
+    def waiting_for(self) -> str | None:
+        """A description of the shard or the transaction that holds the watch back, or None.
+
+        An obstacle is noticed within a few seconds. The watch continues by itself once it is gone.
+        """
+        return self._inner.waiting_for
 
     @property
     def closed(self) -> bool:

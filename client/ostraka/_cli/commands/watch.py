@@ -43,6 +43,7 @@ class WatchOptions:
     until: int | Position | None
     prev: bool
     only: Literal["put", "delete"] | None
+    unordered: bool
     limit: int | None
     idle: float | None
     script: str | None
@@ -65,7 +66,10 @@ class WatchOptions:
 @click.option("--prefix", help="Watch the keys with this prefix. An empty prefix selects all keys.")
 @click.option("--initial", is_flag=True, help="First print the keys that exist at the start, as puts.")
 @click.option(
-    "--after", type=REVISION, metavar="POSITION", help="Start after this position or revision. [default: now]"
+    "--after",
+    type=REVISION,
+    metavar="POSITION",
+    help="Start after this position. A revision number needs a single key or --unordered. [default: now]",
 )
 @click.option(
     "--until",
@@ -78,11 +82,17 @@ class WatchOptions:
     "--only", type=click.Choice(("put", "delete"), case_sensitive=False), help="Print only this kind of event."
 )
 @click.option(
+    "--unordered",
+    is_flag=True,
+    help="Print each shard's changes as they arrive. The watch then continues while another shard is down, but divides "
+    "cross-shard transactions.",
+)
+@click.option(
     "--limit",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Stop after N events. The other changes of the last revision are printed too, so that none is repeated when "
-    "you resume.",
+    help="Stop after N events. The other changes of the last transaction are printed too, so that none is repeated "
+    "when you resume.",
 )
 @click.option(
     "--idle",
@@ -97,6 +107,7 @@ def watch(session: Session, **flags: Any) -> int:
 
     Each event is one line with "put" or "delete", the key and the value, separated by tabs. Unprintable bytes are shown
     as \\xNN. With --json, each event is one line of JSON with the exact data and the position from which to resume.
+    The events of a transaction are printed together, and all but the last have "more": true.
 
     The watch continues through leader changes and outages, which it reports on standard error. When it stops, it prints
     the position to pass to --after in order to resume. The exit code is 3 if --idle ends the watch before --limit is
@@ -131,7 +142,9 @@ class Follower:
         self._signals = signals
         self._clock = core_of(client).clock
         key, end, prefix = map(optional_bytes, (options.key, options.range_end, options.prefix))
-        self._open = functools.partial(client.watch, key, end, prefix=prefix, only=options.only)
+        self._open = functools.partial(
+            client.watch, key, end, prefix=prefix, only=options.only, ordered=not options.unordered
+        )
         self._position: Position | None = None
         """The position up to which all events are handled, or None until the initial state has been handled."""
 
@@ -160,12 +173,12 @@ class Follower:
             notify("Watching for changes. Press Ctrl-C to stop.")
 
         while limit is None or count < limit:
-            events = await self._next_revision(watch)
+            events = await self._next_transaction(watch)
             if not events:
                 break
 
             for number, event in enumerate(events, 1):
-                # A position covers a whole revision, so it advances only with the revision's last event.
+                # A position covers a whole transaction, so it advances only with its last event.
                 position = watch.position if number == len(events) else self._position
                 code = await self._handle(event, position)
                 if code == Exit.OK:
@@ -177,7 +190,7 @@ class Follower:
                 if code != Exit.OK:
                     notify(f"Error: the command exited with code {code} for the {event.kind} of {printable(event.key)}")
                     return code
-                if event.initial and count == limit:  # Unlike a revision, the initial state need not be completed.
+                if event.initial and count == limit:  # Unlike a transaction, the initial state need not be completed.
                     break
 
         # Reaching --until closes the watch. If it is still open before the limit, --idle has ended the loop.
@@ -199,8 +212,8 @@ class Follower:
             await write_now(text_line(event))
         return Exit.OK
 
-    async def _next_revision(self, watch: Watch) -> Sequence[Event]:
-        """Return the events of the next revision, or none if the watch has ended or has been idle for too long."""
+    async def _next_transaction(self, watch: Watch) -> Sequence[Event]:
+        """Return the events of the next transaction, or none if the watch has ended or has been idle for too long."""
         idle_s = inf if self._options.idle is None else self._options.idle
         idle_at = self._clock.now() + idle_s
         while True:

@@ -27,5 +27,6 @@ def json_line(event: Event, position: Position | None, *, prev: bool) -> bytes:
         fields["lease"] = str(event.lease) if event.lease else None
     if prev:
         fields["prev"] = None if event.prev is None else document(event.prev)
-    fields.update(revision=event.revision, initial=event.initial, position=None if position is None else str(position))
+    fields.update(revision=event.revision, initial=event.initial, more=event.more)
+    fields["position"] = None if position is None else str(position)
     return escape_json(encode_json(fields)) + b"\n"

@@ -75,6 +75,7 @@ def _variables(event: Event, position: Position | None) -> dict[str, str]:
         "VERSION": str(event.version),
         "LEASE": str(event.lease),
         "INITIAL": str(int(event.initial)),
+        "MORE": str(int(event.more)),
         "POSITION": "" if position is None else str(position),
     }
     # A key that a variable cannot hold is omitted, because a truncated or escaped key could be mistaken for another.

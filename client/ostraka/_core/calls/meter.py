@@ -1,4 +1,4 @@
-"""Reports a client's calls, retries and losses to the recorders that `ostraka.prometheus` adds.
+"""Reports a client's calls, retries, losses and stalls to the recorders that `ostraka.prometheus` adds.
 
 1. A `traced` method is wrapped only on an object whose client has a recorder, so other clients pay nothing for it.
    Any other measured call costs them one empty `with` block.
@@ -26,6 +26,7 @@ class CallRecorder(Protocol):
     def record_call(self, operation: str, outcome: str, seconds: float) -> None: ...
     def record_retry(self) -> None: ...
     def record_loss(self, kind: LeaseKind) -> None: ...
+    def record_stall(self) -> None: ...
 
 
 class CallMeter:
@@ -48,6 +49,11 @@ class CallMeter:
         """Record that a lease was lost."""
         for recorder in self.recorders.copy():
             recorder.record_loss(kind)
+
+    def count_stall(self) -> None:
+        """Record that a watch or a cache has begun to wait for a shard or a transaction."""
+        for recorder in self.recorders.copy():
+            recorder.record_stall()
 
     def instrument(self, owner: object) -> None:
         """Time the `traced` methods of `owner`. A repeated call has no effect."""

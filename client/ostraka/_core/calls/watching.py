@@ -8,6 +8,7 @@ Rule 2. After a failure, a request that does not wait finds the next node. A nod
 therefore noticed within the client's timeout, and not only after a long poll.
 Rule 3. A watch that has started is retried for as long as the client is open. An outage is logged once.
 Rule 4. A watch ends if the client moves to another cluster, whose revisions are unrelated to the watch's position.
+Rule 5. The snapshots that release held events go to the leader of the first shard, so that all watches share them.
 """
 
 import logging
@@ -16,6 +17,7 @@ from typing import Final
 
 from ostraka._core.calls.caller import ClusterCaller
 from ostraka._protocol.feed.feed import CLUSTER_REPLACED
+from ostraka._protocol.feed.stalls import describe_shard
 from ostraka._util.clock import Clock
 from ostraka.errors import Compacted, OstrakaError, PermissionDenied, Retryable, _ChangesCompacted
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -54,8 +56,27 @@ class WatchSource:
         """The node that serves each part, by the part's first key."""
         self._failing: set[bytes] = set()
         """The first keys of the parts that are interrupted. An empty key stands for the other reads."""
+        self._lost: dict[bytes, None] = {}
+        """The first keys of the parts that have lost their node, and have not found another one yet."""
+        self._obstacle: str | None = None
         self._cluster = 0
         """The id of the cluster that has first responded, or 0."""
+
+    @property
+    def waiting_for(self) -> str | None:
+        """The shard or the transaction that keeps the watch from delivering changes, or None."""
+        lost = list(self._lost)  # Any thread may call this.
+        return self._obstacle or (describe_shard(lost[0]) if lost else None)
+
+    def report_stall(self, obstacle: str | None) -> None:
+        """Record and log what holds the feed's events back, or with None that they flow again."""
+        if obstacle is None:
+            _logger.warning("%s is no longer waiting", self._name)
+        elif obstacle != self._obstacle:
+            _logger.warning("%s is waiting for %s", self._name, obstacle)
+        if self._obstacle is None:
+            self._caller.meter.count_stall()
+        self._obstacle = obstacle
 
     async def follow(self, command: Command) -> Reply:
         """Send a read of a running watch, and keep trying during an outage."""
@@ -76,6 +97,8 @@ class WatchSource:
                 if not self._failing:
                     _logger.warning("%s is interrupted, and will continue where it stopped: %s", self._name, error)
                 self._failing.add(key)
+                if key:
+                    self._lost[key] = None
                 self._on_interrupted()
                 await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
                 continue
@@ -103,6 +126,8 @@ class WatchSource:
                 # The part stays with this node, which will have its next changes in memory.
                 reply, address = await self._caller.find_replica(data, key, timeout=timeout)
                 self._addresses[key] = address
+            elif command.snapshot.includes:
+                reply = await self._caller.call(data, command.snapshot.ranges[0].start, write=False, timeout=timeout)
             else:
                 first_key = command.range.key or command.snapshot.ranges[0].start
                 reply = await self._caller.read(data, first_key, timeout=timeout, is_small=False)
@@ -136,6 +161,7 @@ class WatchSource:
         address = self._addresses[key]
         reply = await self._caller.long_poll(address, data, key, LONG_POLL_S, attempt, self._check_s)
         if reply is None:
+            self._lost[key] = None
             self._on_interrupted()
 
         # Without an address, the part's next request looks for a better node first.
@@ -144,6 +170,8 @@ class WatchSource:
         return reply
 
     def _recovered(self, key: bytes) -> None:
+        if self._lost:
+            self._lost.pop(key, None)
         if key in self._failing:
             self._failing.remove(key)
             if not self._failing:

@@ -28,6 +28,7 @@ from ostraka._core.calls.pacing import pacer_for
 from ostraka._core.calls.watching import WatchSource
 from ostraka._core.scopes import callback_context
 from ostraka._protocol.feed.feed import Feed
+from ostraka._protocol.feed.ordered import feed_class
 from ostraka._util import process
 from ostraka._util.background import Background, ignore_outcome, shielded
 from ostraka._util.clock import Clock
@@ -134,11 +135,13 @@ class Watching:
         name: str,
         on_interrupted: Callable[[], None] = lambda: None,
         check_s: float = LONG_OVERDUE_S,
+        *,
+        is_cache: bool = False,
     ) -> Feed:
         """Create the feed of a watch. Raises ValueError."""
         source = WatchSource(self.caller, self.clock, timeout, name, on_interrupted, check_s)
         pacer = pacer_for(lambda: self.caller, self.clock, timeout) if request.initial else None
-        return Feed(request, source, self.background, self.clock, pacer)
+        return feed_class(request, is_cache=is_cache)(request, source, self.background, self.clock, pacer)
 
 
 class LifeCycle:

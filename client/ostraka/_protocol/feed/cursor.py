@@ -69,6 +69,9 @@ class Cursor(NamedTuple):
                 "the position of all keys"
             )
 
+        if (start, end) == (starts[0], whole.end) and not any(part.same_shard or part.ahead for part in position.parts):
+            return whole  # This is the common case.
+
         clipped = cls((start,), (0,), end).divided(starts)._with_revisions_of(whole)
         ends = (*starts[1:], whole.end)
         ahead = [
@@ -156,6 +159,16 @@ class Cursor(NamedTuple):
         stop = bisect_left(starts, end) if end else len(starts)
         raised = (max(revision, own) for own in revisions[first:stop])
         return Cursor(starts, (*revisions[:first], *raised, *revisions[stop:]), self.end, self.cluster)
+
+    def joined(self, other: Cursor) -> Cursor:
+        """Return a cursor with the changes of both this one and `other`, which must cover the same keys."""
+        own = self
+        if own.starts != other.starts:
+            own, other = own.divided(other.starts), other.divided(own.starts)
+        plain = Cursor(own.starts, tuple(map(max, own.revisions, other.revisions, strict=True)), own.end, own.cluster)
+        if own.late or other.late:
+            plain = plain.with_late((*own.late, *other.late))
+        return plain.with_ahead((*own.ahead, *other.ahead)) if own.ahead or other.ahead else plain
 
     def has_reached(self, other: Cursor) -> bool:
         """Return whether this position includes every change of `other`, which must cover the same keys."""

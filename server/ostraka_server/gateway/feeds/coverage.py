@@ -15,11 +15,13 @@ class Coverage(NamedTuple):
     end: bytes | None
     prev_kv: bool
     write_order: bool
+    stamps: ChangesRequest.Stamps.ValueType = ChangesRequest.NEVER
+    """A higher value includes the lower ones."""
 
     @classmethod
     def of(cls, request: ChangesRequest) -> Coverage:
         """Return exactly what a request needs."""
-        return cls(*key_bounds(request.key, request.range_end), request.prev_kv, request.write_order)
+        return cls(*key_bounds(request.key, request.range_end), request.prev_kv, request.write_order, request.stamps)
 
     def includes(self, other: Coverage) -> bool:
         """Return whether a response for this coverage has everything that `other` needs."""
@@ -29,7 +31,7 @@ class Coverage(NamedTuple):
             return False
         lacks_prev_kv = other.prev_kv and not self.prev_kv
         lacks_write_order = other.write_order and not self.write_order
-        return not (lacks_prev_kv or lacks_write_order)
+        return not (lacks_prev_kv or lacks_write_order or other.stamps > self.stamps)
 
     def joined(self, other: Coverage, shard: Shard) -> Coverage:
         """Return a coverage that includes both. It grows to a whole prefix, but not beyond the shard."""
@@ -38,7 +40,8 @@ class Coverage(NamedTuple):
         if (start, end) != (self.start, self.end):
             # The smallest enclosing range would have to grow again for each watch that is created in key order.
             start, end = _grow_to_prefix(start, end, shard)
-        return Coverage(start, end, self.prev_kv or other.prev_kv, self.write_order or other.write_order)
+        stamps = max(self.stamps, other.stamps)
+        return Coverage(start, end, self.prev_kv or other.prev_kv, self.write_order or other.write_order, stamps)
 
     def request(self, after: int, until: int, from_key: bytes) -> ChangesRequest:
         """Return the request for the changes after a revision."""
@@ -50,6 +53,7 @@ class Coverage(NamedTuple):
             from_key=from_key,
             prev_kv=self.prev_kv,
             write_order=self.write_order,
+            stamps=self.stamps,
             continuing=True,
         )
 

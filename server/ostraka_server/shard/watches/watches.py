@@ -259,14 +259,14 @@ class Watches:
         self, calls: Sequence[Call], changes: Sequence[KeyChange], order_at: Callable[[int], bytes | None]
     ) -> None:
         """Reply to the requests that wait for one key range, unless their filters exclude all of these changes."""
-        replies: dict[tuple[bool, ...], Reply | None] = {}
+        replies: dict[tuple[int, ...], Reply | None] = {}
         for call in calls:
             query = self._queries.get(call)
             if query is None:  # An earlier reply has cancelled this request.
                 continue
 
             # A range may have thousands of watchers, so those with the same options share one reply.
-            options = (query.puts, query.deletes, query.prev, query.write_order, query.times)
+            options = (query.puts, query.deletes, query.prev, query.write_order, query.times, query.stamps)
             if options not in replies:
                 query = query._replace(through=self._applier.machine.revision)
                 page = with_orders(query, self._replies.page_of(changes, query), order_at)
@@ -286,10 +286,7 @@ class Watches:
         call.respond(self._replies.to_progress(self._buffer.through, self._replica.ballot.round))
 
     def _reply(self, query: ChangeQuery, page: ChangePage) -> Reply:
-        machine = self._applier.machine
-        reply = self._replies.to_changes(query, page, machine, self._replica.ballot.round)
-        reply.changes.compact_revision = machine.compact_revision
-        return reply
+        return self._replies.to_changes(query, page, self._applier.machine, self._replica.ballot.round)
 
     def _deliver_events(self, call: Call, reply: Reply) -> None:
         if call.client is not FEED:

@@ -181,7 +181,7 @@ def test_large_values_are_forwarded_watched_backed_up_and_restored_with_the_pin(
         client = cluster.client_through(next(host for host in cluster.nodes if shard not in host.stores), timeout=20)
         first = await client.put("etcd/large", large)
         await client.put("etcd/large", large)
-        event = await anext(aiter(client.watch(prefix="etcd/", after=first.revision, prev_kv=True)))
+        event = await anext(aiter(client.watch(prefix="etcd/", after=first.revision, prev_kv=True, ordered=False)))
         assert event.value == event.prev.value == large
         with pytest.raises(TooLarge):
             await client.put("native", large)

@@ -42,7 +42,7 @@ def test_every_node_has_the_order_after_crashes_a_compaction_and_a_snapshot():
         expected = [b"c", b"a", b"b", b"z", b"a", b"b"]
         for stream in live:
             assert await keys_of(stream) == [b"y", b"x", *expected]
-        async with client.watch(prefix="e/", after=revision - 1, until=revision) as native:
+        async with client.watch(prefix="e/", after=revision - 1, until=revision, ordered=False) as native:
             assert [event.key async for event in native] == [b"e/a", b"e/b", b"e/c"]
         await port.call("Compact", revision=revision)
         for is_flushed in (False, True):
