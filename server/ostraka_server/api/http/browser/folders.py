@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from ostraka._protocol.browse.levels import LevelWalk, ListEntry
-from ostraka._protocol.position import Position
+from ostraka._protocol.position import Position, ahead_of
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import GetsRequest, TtlRequest
 from ostraka_server.api.http.browser.reader import Reader
@@ -96,13 +96,17 @@ async def _sizes(reader: Reader, keys: Sequence[bytes], position: Position | Non
     # A rate limit admits a batch of any size, and then rejects the user's requests until the batch has been paid for.
     keys_per_read = 1 if reader.is_rate_limited else len(keys)
 
-    by_revision = groupby(keys, lambda key: 0 if position is None else position.revision_of(key))
-    batches = [(revision, batch) for revision, group in by_revision for batch in reader.by_shard(group)]
+    batches = [
+        (revision, list(batch))
+        for shard_keys in reader.by_shard(keys)
+        for revision, batch in groupby(shard_keys, lambda key: 0 if position is None else position.revision_of(key))
+    ]
 
     sizes: dict[bytes, int] = {}
     for revision, batch in batches:
         while batch:
-            reply = await reader.read_detail(Command(gets=GetsRequest(keys=batch[:keys_per_read], revision=revision)))
+            request = GetsRequest(keys=batch[:keys_per_read], revision=revision, ahead=ahead_of(revision))
+            reply = await reader.read_detail(Command(gets=request))
             if reply is None:
                 break
             sizes |= {row.key: len(row.value) for row in reply.range.kvs}

@@ -70,11 +70,11 @@ class GatewayReader:
 
         If one of their shards is unavailable, the snapshot covers only the first shard, so that it can still be listed.
         """
-        reply = await self._execute(snapshot_command(spans), self._clock.now() + SNAPSHOT_S)
+        reply = await self._execute(snapshot_command(spans, takes_ahead=True), self._clock.now() + SNAPSHOT_S)
         if reply.HasField("error"):
             limit = self.shard_end(spans[0][0])
             first = [(start, min(end or limit, limit)) for start, end in spans if start < limit] if limit else spans
-            reply = await self.read(snapshot_command(first))
+            reply = await self.read(snapshot_command(first, takes_ahead=True))
         return Position(reply.snapshot.position)
 
     async def scan(self, request: RangeRequest) -> RangeResponse:
