@@ -70,7 +70,8 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "Position.Part": {VIEW: "start revision same_shard ahead"},
     "RevisionRange": {VIEW: "after through"},
     # The result names only keys that the user may read.
-    "SnapshotRequest": {ROUTE: "ranges", VIEW: "at_unix_ms takes_ahead"},
+    "SnapshotRequest": {ROUTE: "ranges", VIEW: "at_unix_ms takes_ahead includes"},
+    "SnapshotRequest.Changes": {VIEW: "key revision"},
     "SnapshotRequest.Range": {ROUTE: "start end"},
     "TtlRequest": {READ: "key"},
     "PutRequest": {WRITE: "key", READ: "prev_kv", DATA: "value"},
@@ -93,11 +94,11 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     },
     "ChangesRequest": {
         READ: "key range_end",
-        VIEW: "after from_key until prev_kv no_puts no_deletes continuing write_order times",
+        VIEW: "after from_key until prev_kv no_puts no_deletes continuing write_order times stamps",
     },
     "WatchRequest": {
         READ: "key range_end",
-        VIEW: "after after_revision until until_revision initial prev_kv no_puts no_deletes takes_ahead",
+        VIEW: "after after_revision until until_revision initial prev_kv no_puts no_deletes takes_ahead unordered",
     },
     # Queues. A receipt names its queue.
     "PutFencedJobRequest": {NESTS: "put fences", DELIVERY: "seen_time"},

@@ -313,7 +313,7 @@ def test_an_outvoted_replica_serves_no_reads_but_its_rows_can_be_saved(tmp_path,
         assert await values_through(cluster, diverged) == {b"value"}
 
         written = await cluster.client().put(KEYS[0], b"value")
-        watch = cluster.client_through(diverged).watch(prefix="key", after=written.revision - 1)
+        watch = cluster.client_through(diverged).watch(prefix="key", after=written.revision - 1, ordered=False)
         assert (await anext(aiter(watch))).revision == written.revision
         await create_stale_backup(cluster.client(), [diverged.address], tmp_path / "odd.db", run_blocking=directly)
         assert values_of_cuts(tmp_path / "odd.db")[0][KEYS[25]] == b"wrong"
