@@ -94,13 +94,6 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-@pytest.fixture(params=["builtin", pytest.param("grpcio", marks=[pytest.mark.deep, pytest.mark.release])])
-def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """The name of each RPC engine in turn. A server that the test creates without naming an engine uses it."""
-    monkeypatch.setattr("ostraka_server.api.grpc.server.DEFAULT_ENGINE", request.param)
-    return str(request.param)
-
-
 @pytest.fixture(scope="session", autouse=True)
 def _standard_signal_handling() -> None:
     """Make the tests independent of the signal mask and the signal dispositions that pytest inherited.

@@ -90,7 +90,7 @@ def test_text_is_converted_to_each_type() -> None:
         ("split_at", ["a/,b/", "['a/', 'b/']"], (b"a/", b"b/")),
         ("split_at", ["[1]"], (b"[1]",)),
         ("listen_http", ["127.0.0.1:9000", "http://127.0.0.1:9000/", " 127.0.0.1:9000"], Address("127.0.0.1", 9000)),
-        ("listen_channelz", ["off", "OFF"], None),
+        ("listen_etcd_http", ["off", "OFF"], None),
     ],
 )
 def test_each_source_accepts_every_unambiguous_format(file: Path, key: str, texts: list[str], value: object) -> None:
@@ -252,7 +252,7 @@ def test_the_reported_version_can_be_set(file: Path) -> None:
         ({"listen_http": "127.0.0.1:7401"}, "listen_client and listen_http must be different"),
         ({"listen_http": "localhost:7401"}, "listen_client and listen_http must be different"),
         ({"listen_http": "0.0.0.0:7401", "advertise_http": "a:1"}, "listen_client and listen_http must be different"),
-        ({"listen_channelz": "127.0.0.1:9401"}, "listen_http and listen_channelz must be different"),
+        ({"listen_etcd_http": "127.0.0.1:9401"}, "listen_http and listen_etcd_http must be different"),
         ({"listen_etcd": "127.0.0.1:7401"}, "listen_client and listen_etcd must be different"),
         ({"listen_etcd_http": "0.0.0.0:2381"}, "set advertise_etcd_http to an address that other hosts can reach"),
         ({"listen_etcd": "off", "advertise_etcd": "db1:2379"}, "advertise_etcd is set without listen_etcd"),
@@ -273,22 +273,6 @@ def test_a_log_segment_fits_a_full_window() -> None:
     window = 64 * 1024
     log = LogConfig(segment_bytes=window + SEGMENT_OVERHEAD_BYTES)
     assert log.max_payload_bytes >= window
-
-
-@pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "192.0.2.1", "localhost", "db1.example"])
-def test_channelz_rejects_a_non_loopback_address(host: str) -> None:
-    assert "is not a loopback address" in config_error(None, None, **FLAGS | {"listen_channelz": f"{host}:9501"})
-
-
-@pytest.mark.parametrize("text", ["127.0.0.1:9501", "127.1.2.3:0", "[::1]:9501"])
-def test_channelz_listens_on_any_loopback_address(text: str) -> None:
-    assert str(Config.from_sources(None, {}, FLAGS | {"listen_channelz": text}).listen_channelz) == text
-
-
-def test_channelz_is_off_by_default() -> None:
-    assert Config.from_sources(None, {}, FLAGS).listen_channelz is None
-    given = {"OSTRAKA_LISTEN_CHANNELZ": "127.0.0.1:9501"}
-    assert Config.from_sources(None, given, FLAGS | {"listen_channelz": "off"}).listen_channelz is None
 
 
 def test_a_wildcard_address_is_allowed_with_an_advertised_address() -> None:

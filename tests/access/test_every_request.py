@@ -250,7 +250,7 @@ def test_every_request_needs_valid_credentials(guarded: list[str]) -> None:
 
 @pytest.mark.broad
 def test_a_real_grpc_server_denies_every_rpc_to_strangers_and_to_users_without_roles(
-    guarded: list[str], tmp_path: Path, engine: str
+    guarded: list[str], tmp_path: Path
 ) -> None:
     async def status_of(channel: Any, path: str, request: Message, credentials: Credentials) -> grpc.StatusCode:
         metadata = RpcContext(credentials).invocation_metadata()
@@ -266,7 +266,7 @@ def test_a_real_grpc_server_denies_every_rpc_to_strangers_and_to_users_without_r
 
     async def scenario() -> None:
         async with (
-            guarded_node(tmp_path, engine, *new_user("nobody", [])) as config,
+            guarded_node(tmp_path, *new_user("nobody", [])) as config,
             grpc.aio.insecure_channel(str(config.listen_client)) as channel,
         ):
             for path, request, needs in {probe.path: probe for probe in cases.probes(guarded)}.values():

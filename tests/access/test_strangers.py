@@ -86,7 +86,7 @@ def test_a_known_caller_may_call_everything(new_guard: Any, mode: Any, known: Cr
     assert rejected_rpcs(new_guard(DEFAULT, mode), known) == set()
 
 
-@pytest.mark.parametrize("setting", sorted(set(LISTEN_SETTINGS) - {"listen_channelz"}))
+@pytest.mark.parametrize("setting", LISTEN_SETTINGS)
 def test_a_stranger_is_rejected_at_the_only_port_that_other_hosts_can_reach(new_guard: Any, setting: str) -> None:
     local = Config(cluster="c", node="n1", data_dir=Path("n1"), join=DEFAULT.join, tls=TLS)
     guard = new_guard(replace(local, **{setting: Address("db1", 2)}))

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import grpc
 
 from ostraka._util.clock import BootClock, Clock
-from ostraka_server.api.grpc import server as engines
+from ostraka_server.api.grpc.builtin.server import BuiltinServer
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
 from ostraka_server.api.grpc.orca import Load
 from ostraka_server.api.grpc.policy import native_policy
@@ -26,7 +26,7 @@ async def serving(
         Limits(),
     )
     interceptor.register(add)
-    server = engines.ENGINES[engines.DEFAULT_ENGINE](interceptor, limits, native_policy(limits), BootClock())
+    server = BuiltinServer(interceptor, limits, native_policy(limits), BootClock())
     port = server.bind(Address("127.0.0.1", 0), None)
     await server.start()
     try:

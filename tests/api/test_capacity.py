@@ -42,9 +42,9 @@ class Services(grpc.GenericRpcHandler):
 
 
 @asynccontextmanager
-async def port(limits, engine="builtin", files=None):
+async def port(limits, files=None):
     services, stats = Services(), RpcStats()
-    server = new_server(limits, lambda to: to.add_generic_rpc_handlers((services,)), stats, engine=engine, files=files)
+    server = new_server(limits, lambda to: to.add_generic_rpc_handlers((services,)), stats, files=files)
     address = listen(server, Address("127.0.0.1", 0))
     await server.start()
     async with AsyncExitStack() as stack:
@@ -75,9 +75,9 @@ async def rejection_of_a_watch(channel):
     return raised.value.details()
 
 
-def test_watches_and_waiting_locks_leave_capacity_for_requests_and_renewals(engine):
+def test_watches_and_waiting_locks_leave_capacity_for_requests_and_renewals():
     async def scenario():
-        async with port(Limits(rpcs_max=2), engine) as node:
+        async with port(Limits(rpcs_max=2)) as node:
             channel = node.connect()
             held = [await open_stream(channel) for _ in range(2)]
             for _ in range(2):
@@ -95,9 +95,9 @@ def test_watches_and_waiting_locks_leave_capacity_for_requests_and_renewals(engi
     asyncio.run(scenario())
 
 
-def test_an_operator_is_served_when_the_requests_are_at_their_limit(engine):
+def test_an_operator_is_served_when_the_requests_are_at_their_limit():
     async def scenario():
-        async with port(Limits(rpcs_max=1), engine) as node:
+        async with port(Limits(rpcs_max=1)) as node:
             channel = node.connect()
             held = channel.unary_unary(PUT)(b"wait")
             await node.waiting.acquire()
@@ -110,12 +110,12 @@ def test_an_operator_is_served_when_the_requests_are_at_their_limit(engine):
     asyncio.run(scenario())
 
 
-def test_watches_do_not_count_toward_the_default_limit_of_their_connection(engine, monkeypatch):
+def test_watches_do_not_count_toward_the_default_limit_of_their_connection(monkeypatch):
     monkeypatch.setattr(server_module, "REQUESTS_PER_CONNECTION", 4)
     monkeypatch.setattr(connection_module, "LONG_RPCS_STEP", 2)
 
     async def scenario():
-        async with port(Limits(), engine) as node:
+        async with port(Limits()) as node:
             channel = node.connect()
             held = [await open_stream(channel) for _ in range(20)]
             assert await call(channel, PUT) is StatusCode.OK
@@ -124,9 +124,9 @@ def test_watches_do_not_count_toward_the_default_limit_of_their_connection(engin
     asyncio.run(scenario())
 
 
-def test_watches_cannot_fill_the_configured_limit_of_their_connection(engine):
+def test_watches_cannot_fill_the_configured_limit_of_their_connection():
     async def scenario():
-        async with port(Limits(streams_per_connection_max=64), engine) as node:
+        async with port(Limits(streams_per_connection_max=64)) as node:
             channel = node.connect()
             held = [await open_stream(channel) for _ in range(60)]
             assert "streams_per_connection_max (64)" in await rejection_of_a_watch(channel)

@@ -21,7 +21,6 @@ from ostraka.v1.top_pb2 import TopRequest
 from ostraka_server.activity import ranking
 from ostraka_server.activity.observer import Observer
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
-from ostraka_server.api.grpc.metered_stream import serve_metered
 from ostraka_server.api.grpc.orca import INTERVAL_MAX_S, LoadService
 from ostraka_server.api.grpc.reflection import parse_request
 from ostraka_server.api.http.page_server import PageServer
@@ -39,6 +38,7 @@ from tests.api.loads import SteadyLoad
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
 from tests.rigs.clocks import ManualClock, VirtualClock, virtual_time
+from tests.rigs.metered_stream import serve_metered
 from tests.rigs.node.base import Node, hosting
 from tests.shard.script import Script, new_group
 

@@ -2,11 +2,9 @@
 
 Each client is a program with the arguments `ADDRESS [CA CERTIFICATE KEY]`. It reads one `Call` per line as JSON, and
 prints one line with the `Result` of each repetition. The cases are therefore written only once, in this file.
-Set OSTRAKA_RPC_ENGINE=grpcio to see whether a failure is specific to the built-in engine.
 """
 
 import json
-import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -103,7 +101,7 @@ def served(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     directory = tmp_path_factory.mktemp("service")
     tls = certificates.create_certs(directory, "n1", clients=("shop",)) if request.param == "tls" else None
     address, aging_address = (f"127.0.0.1:{port}" for port in find_free(2))
-    command = [sys.executable, "-m", service.__name__, os.environ.get("OSTRAKA_RPC_ENGINE", ""), address, aging_address]
+    command = [sys.executable, "-m", service.__name__, address, aging_address]
     log = directory / "service.log"
     with in_background([*command, str(tls)] if tls else command, log, cwd=Path(__file__).parents[2]):
         until_listening(address)

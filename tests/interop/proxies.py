@@ -27,7 +27,7 @@ NGINX_TLS = """
         grpc_ssl_verify on; grpc_ssl_trusted_certificate ca.crt; grpc_ssl_name n1;
         location / {{ grpc_pass grpcs://node; }}
 """
-# With its default threads and buffers, HAProxy 2.6 cuts off or stalls concurrent large messages, with either engine.
+# With its default threads and buffers, HAProxy 2.6 cuts off or stalls concurrent large messages, whatever the server.
 HAPROXY = """
 global
     maxconn 200

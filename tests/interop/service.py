@@ -1,6 +1,6 @@
 """A gRPC service for independent clients, on the node's RPC engine. Its messages are plain bytes, so it needs no stubs.
 
-Usage: python -m tests.interop.service ENGINE ADDRESS AGING_ADDRESS [CERTIFICATES]
+Usage: python -m tests.interop.service ADDRESS AGING_ADDRESS [CERTIFICATES]
 
 Connections to AGING_ADDRESS get GOAWAY after `AGE_MS`. With a directory of CERTIFICATES, both ports require mutual TLS.
 """
@@ -77,14 +77,14 @@ def add(server):
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("interop.Test", methods)])
 
 
-async def serve(engine, address, aging_address, directory=None):
+async def serve(address, aging_address, directory=None):
     certificates, limits, servers = None, Limits(), []
     if directory is not None:
         files = {"cert": "n1.crt", "key": "n1.key", "ca": "ca.crt", "client_ca": "client-ca.crt"}
         certificates = Certificates(Tls(**{setting: Path(directory, name) for setting, name in files.items()}))
     for each, age_ms in (aging_address, AGE_MS), (address, None):
         policy = native_policy(limits)._replace(age_ms=age_ms)
-        servers.append(new_server(limits, add, STATS, engine=engine, policy=policy, certificates=certificates))
+        servers.append(new_server(limits, add, STATS, policy=policy, certificates=certificates))
         listen(servers[-1], Address.parse(each), certificates=certificates)
         await servers[-1].start()
     await asyncio.Event().wait()

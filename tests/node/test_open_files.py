@@ -37,11 +37,10 @@ def test_soft_limit_is_raised_if_it_is_too_low(limits, before, soft):
     assert limits == [soft, before[1]]
 
 
-@pytest.mark.parametrize(("engine", "parts"), [("builtin", 1), ("grpcio", 2)])
-def test_the_ports_for_clients_share_the_open_files(limits, engine, parts):
+def test_the_ports_for_clients_share_the_open_files(limits):
     limits[:] = 256, 20_000
-    config = replace(CONFIG, listen_etcd=Address("127.0.0.1", 2379), rpc_engine=engine)
-    assert OpenFiles(config).quota.limit == (20_000 - RESERVED_MAX) // parts
+    config = replace(CONFIG, listen_etcd=Address("127.0.0.1", 2379))
+    assert OpenFiles(config).quota.limit == 20_000 - RESERVED_MAX
 
 
 def test_low_hard_limit_reduces_the_connection_limit(limits):

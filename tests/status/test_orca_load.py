@@ -15,7 +15,6 @@ from ostraka_server.status.node_load import MEASURE_INTERVAL_S, OrcaLoad
 from tests.api.grpc.load_reports import METHOD, adding
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
-from tests.rigs.engines import both_engines
 from tests.status.measured_node import Node
 
 RATE = 3000
@@ -85,7 +84,6 @@ def test_only_errors_of_the_node_count_and_the_report_for_the_sdk_is_unaffected(
     assert for_sdk.application_utilization == 3
 
 
-@both_engines
 def test_completed_unary_rpcs_are_counted_and_streams_are_not() -> None:
     counter = RpcStats()
 

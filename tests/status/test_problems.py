@@ -1,15 +1,10 @@
 """The checks for problems that the simulator cannot produce."""
 
-import asyncio
-from contextlib import AsyncExitStack
 from types import SimpleNamespace
 
-import grpc
 import pytest
 
-from ostraka_server.api.grpc.grpcio_server import COUNT_INTERVAL_S, ConnectionLimit
-from ostraka_server.api.grpc.server import listen, new_server
-from ostraka_server.config import Address, Limits, Split
+from ostraka_server.config import Split
 from ostraka_server.status.problems import of_certificate, of_shard_sizes, of_shards, of_split_settings
 
 DAY_S = 86_400
@@ -74,23 +69,3 @@ def test_a_shard_is_reported_if_it_is_large_and_should_be_split(keys, gib, state
     problems = list(of_shard_sizes(SimpleNamespace(hosted={3: hosted}), Split(above_bytes=state.get("above_bytes", 0))))
     assert [each.message.split(", so")[0].removeprefix("Shard 3 has more than ") for each in problems] == excess
     assert all(each.warning and "ostraka split --shard 3" in each.message for each in problems)
-
-
-@pytest.mark.deep
-def test_a_grpc_server_is_found_at_its_limit_of_connections():
-    async def scenario():
-        server = new_server(Limits(connections_max=30), lambda server: None, engine="grpcio")
-        address = str(listen(server, Address("127.0.0.1", 0)))
-        await server.start()
-        clock = SimpleNamespace(now=lambda: COUNT_INTERVAL_S * len(reached))
-        limit, reached = ConnectionLimit(30, clock), []
-        async with AsyncExitStack() as channels:
-            channels.push_async_callback(server.stop, None)
-            for _ in range(30):
-                channel = grpc.aio.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)])
-                with pytest.raises(grpc.aio.AioRpcError, match="UNIMPLEMENTED"):
-                    await (await channels.enter_async_context(channel)).unary_unary("/no/method")(b"")
-                reached.append(limit.times_reached())
-        return reached
-
-    assert asyncio.run(scenario()) == [0] * 29 + [1]

@@ -8,7 +8,6 @@ import pytest
 from ostraka_server.status.forecasts import of_cas_and_clients
 from ostraka_server.tls import expiry
 from ostraka_server.tls.certificates import Certificates
-from tests.rigs.engines import both_engines
 from tests.tls.handshakes import grpc_status, handshake
 from tests.tls.organization import NODE_NAMES, Organization
 
@@ -121,7 +120,6 @@ def test_the_number_of_remembered_clients_is_bounded(organization, wall, monkeyp
     assert len(certificates.clients.ending()) == 2
 
 
-@both_engines
 def test_the_client_port_observes_certificates(organization, wall):
     organization.issue("shop", "clients", "shop.example.com", days=100)
     certificates: Certificates = organization.node("n1", clients="people")

@@ -6,7 +6,6 @@ import ssl
 import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -15,16 +14,14 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ostraka._transport import TransportError
 from ostraka._transport import grpc as grpc_transport
-from ostraka._transport.tls import CertificateError, MadeOfFiles, Tls, client_contexts
+from ostraka._transport.tls import CertificateError, Tls, client_contexts
 from ostraka.errors import Status
 from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
-from ostraka_server.tls.grpcio_credentials import GrpcCredentials, Pem
 from ostraka_server.tls.pem import cas_in, read_ca
 from tests.certificates import create_certs, node_ca
 from tests.e2e.harness import tool
-from tests.rigs.engines import both_engines
 from tests.tls.handshakes import EC, handshake, issue
 
 NEW_KEY = {
@@ -79,7 +76,6 @@ def certs(tmp_path: Path) -> Path:
     ("of_ca", "own"),
     [*((each, "ECDSA P-256") for each in FOR_CAS), *(("ECDSA P-256", each) for each in FOR_HANDSHAKES)],
 )
-@both_engines
 def test_every_accepted_key_type_works_for_nodes_and_clients(tmp_path: Path, of_ca: str, own: str) -> None:
     issue(tmp_path, "ca", NEW_KEY[of_ca])
     issue(tmp_path, "n1", NEW_KEY[own])
@@ -110,7 +106,6 @@ def test_other_key_types_are_rejected_at_startup_and_on_renewal(
 
 @pytest.mark.long
 @pytest.mark.parametrize("key_type", TYPES[len(FOR_CAS) :])
-@both_engines
 def test_an_unsupported_ca_is_rejected_unless_it_is_one_of_several(certs: Path, tmp_path: Path, key_type: str) -> None:
     issue(tmp_path, "ca", NEW_KEY[key_type])
     unsupported = (tmp_path / "ca.crt").read_bytes()
@@ -143,7 +138,6 @@ def reissued_ca(certs: Path, from_day: int, to_day: int) -> bytes:
 @pytest.mark.scaled
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("days", [(-9, -1), (1, 9)], ids=["expired", "not yet valid"])
-@both_engines
 def test_an_invalid_copy_of_a_ca_does_not_hide_the_valid_one(certs: Path, days: tuple[int, int], order: int) -> None:
     copies = [(certs / "ca.crt").read_bytes(), reissued_ca(certs, *days)]
     (certs / "ca.crt").write_bytes(b"".join(copies[::order]))
@@ -154,7 +148,6 @@ def test_an_invalid_copy_of_a_ca_does_not_hide_the_valid_one(certs: Path, days: 
 @pytest.mark.parametrize(
     ("anchor", "trusted"), [("root.crt", True), ("ca.crt", True), ("n1.crt", True), ("n2.crt", False)]
 )
-@both_engines
 def test_a_client_may_trust_any_certificate_of_the_chain(tmp_path: Path, anchor: str, trusted: bool) -> None:
     command = f"{tool('openssl')} req -x509 -newkey {EC}P-256 -nodes -subj /CN={{0}}"
     command += " -keyout {0}.key -out {0}.crt"
@@ -170,16 +163,6 @@ def test_a_client_may_trust_any_certificate_of_the_chain(tmp_path: Path, anchor:
 def test_an_expired_ca_alone_is_not_trusted(certs: Path) -> None:
     (certs / "old.crt").write_bytes(reissued_ca(certs, -9, -1))
     assert not connects(node(certs), Tls(certs / "old.crt"))
-
-
-def test_the_selection_of_cas_follows_the_clock(certs: Path) -> None:
-    old, new = reissued_ca(certs, -9, 3), reissued_ca(certs, 1, 9)
-    today, day = datetime.now(UTC).timestamp(), 0
-    wall = SimpleNamespace(unix_ms=lambda: 1000 * (today + day * 86_400))
-    credentials = GrpcCredentials(MadeOfFiles((), lambda: Pem(old + new, b"", b"")), lambda pem: pem.ca.split(), wall)
-    for day, expected in ((0, old), (2, old + new), (4, new), (0, old)):
-        assert credentials.get() == expected.split(), day
-        assert credentials.get() is credentials.get()
 
 
 @pytest.fixture

@@ -17,7 +17,6 @@ from ostraka_server.tls.certificates import Certificates, shared_ca_problem
 from ostraka_server.tls.node_names import NameCheck
 from ostraka_server.tls.pem import cas_in
 from tests.certificates import create_certs
-from tests.rigs.engines import both_engines
 from tests.tls.handshakes import Contexts, grpc_status, handshake
 from tests.tls.organization import NODE_NAMES, Organization
 
@@ -80,7 +79,6 @@ def test_http_ports_accept_only_clients_and_nodes(
         ("", "mail", 0),
     ],
 )
-@both_engines
 def test_grpc_ports_accept_only_clients_and_nodes(
     organization: Organization, clients: str, name: str, status: int
 ) -> None:
@@ -133,7 +131,6 @@ def test_ostraka_certs_gives_the_shared_name_only_to_nodes(tmp_path: Path) -> No
 
 
 @pytest.mark.deep
-@both_engines
 def test_every_port_accepts_an_intermediate_ca_as_its_trust_anchor(organization: Organization) -> None:
     node = organization.node("n1", "nodes", clients="clients")
     for name in ("n2", "shop"):

@@ -21,7 +21,6 @@ from ostraka_server.config import Address, Limits, Tls
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates
 from tests.certificates import create_certs
-from tests.rigs.engines import both_engines
 from tests.tls.listeners import Echo
 
 HOST = "127.0.0.1"
@@ -130,7 +129,6 @@ async def connects(port: str, number: int, ca: Path, own: Path) -> bool:
 
 @pytest.mark.deep
 @pytest.mark.parametrize("port", PORTS)
-@both_engines
 def test_a_port_presents_a_certificate_that_was_renewed_with_the_same_key(
     port: str, certs: Path, tmp_path: Path
 ) -> None:
@@ -153,7 +151,6 @@ def test_a_port_presents_a_certificate_that_was_renewed_with_the_same_key(
 @pytest.mark.deep
 @pytest.mark.parametrize("order", [("n1.crt", "n1.key"), ("n1.key", "n1.crt")], ids=["key last", "key first"])
 @pytest.mark.parametrize("port", PORTS)
-@both_engines
 def test_a_port_keeps_the_old_pair_until_both_files_are_new(
     port: str, order: tuple[str, str], certs: Path, tmp_path: Path
 ) -> None:
@@ -177,7 +174,6 @@ def test_a_port_keeps_the_old_pair_until_both_files_are_new(
 @pytest.mark.deep
 @pytest.mark.parametrize("changed", CA_OF.values())
 @pytest.mark.parametrize("port", PORTS)
-@both_engines
 def test_a_ca_file_changes_which_certificates_its_ports_accept(
     port: str, changed: str, certs: Path, tmp_path: Path
 ) -> None:
@@ -200,7 +196,6 @@ def test_a_ca_file_changes_which_certificates_its_ports_accept(
 @pytest.mark.deep
 @pytest.mark.parametrize("name", ["n1.crt", "n1.key", "ca.crt", "own CA"])
 @pytest.mark.parametrize("port", PORTS)
-@both_engines
 def test_a_port_works_while_one_file_is_empty_or_missing(port: str, name: str, certs: Path, tmp_path: Path) -> None:
     file, trusted = certs / (CA_OF[port] if name == "own CA" else name), shutil.copytree(certs, tmp_path / "trusted")
     other = create_certs(tmp_path / "other", "n2")
@@ -259,7 +254,6 @@ def test_a_caller_uses_its_one_changed_file(port: str, changed: str, certs: Path
 @pytest.mark.deep
 @pytest.mark.parametrize("broken", ["n1.crt", "n1.key", "own CA", "untrusted pair"])
 @pytest.mark.parametrize("port", PORTS)
-@both_engines
 def test_a_ca_is_removed_although_another_file_is_not_usable(
     port: str, broken: str, certs: Path, tmp_path: Path
 ) -> None:

@@ -54,6 +54,7 @@ def test_using_the_certificates_touches_no_file(tmp_path: Path, touched: list[st
     if has_changed:
         organization.issue("n1", "nodes", "n1.db.example.com", days=9)
         node.reload()
+    chain = node.as_client.cert.read_bytes()
     assert touched
     touched.clear()
 
@@ -61,7 +62,7 @@ def test_using_the_certificates_touches_no_file(tmp_path: Path, touched: list[st
     for port in node.http, node.for_clients(), node.for_grpc():
         handshake(port, shop)
         handshake(port, client_contexts(node.as_client).get())
-    assert node.check_each_rpc(node.for_grpcio().get().cert) == ""
+    assert node.check_client(chain) == ""
     assert node.start() < node.expiry() and node.authorities()
     assert "may not trust the CA" in str(why_not_connected(EOFError(), node.as_client))
     assert touched == []

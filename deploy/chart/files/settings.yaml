@@ -56,7 +56,6 @@
 - limits_value_bytes_max
 - limits_wait_ms_max
 - limits_watches_max
-- listen_channelz
 - listen_client
 - listen_etcd
 - listen_etcd_http
@@ -82,7 +81,6 @@
 - placement_stable_after_ms
 - reflection
 - require_tls
-- rpc_engine
 - split_above_bytes
 - split_above_operations
 - split_at

@@ -1,6 +1,6 @@
 # Generated from ../../chart by scripts/manifests.py. In your own copy, you can edit this file.
 # Opens the ports of etcd's API. To use it, uncomment `components` in ../kustomization.yaml.
-# Port 2379 serves gRPC and JSON. Only clients that use port 2381, and the engine grpcio, need etcd-http.
+# Port 2379 serves gRPC and JSON. Only clients that use port 2381 need etcd-http.
 # These are JSON patches, because a strategic merge patch would put the new variables before those to which they refer.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component

@@ -161,10 +161,10 @@ class ResponseBacklog:
             self.queued_bytes += size
             self._on_resized(size)
 
-    def begin(self, size: int, *, allowance_s: float = 0.0) -> None:
-        """Record that a response of `size` bytes waits for the client. It cannot stall within `allowance_s`."""
+    def begin(self, size: int) -> None:
+        """Record that a response of `size` bytes waits for the client."""
         if self._end_stream is not None:
-            self._began_at = self.unsent.clock.now() + allowance_s
+            self._began_at = self.unsent.clock.now()
             self.unsent.watch(self)
             self.set_sending(size)
 

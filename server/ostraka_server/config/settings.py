@@ -22,6 +22,12 @@ from ostraka._util.parsing.text import check_unquoted
 
 ENV_PREFIX = "OSTRAKA_"
 
+REMOVED: Final = {
+    "rpc_engine": "delete it, because a node has only its built-in gRPC server",
+    "listen_channelz": "delete it, and use the metrics or `ostraka top` to inspect the node's clients",
+}
+"""The settings that earlier releases had, each with the edit that replaces it."""
+
 _UNITS = (
     "ms",
     "bytes",
@@ -98,7 +104,7 @@ class Setting:
     @property
     def flag(self) -> str:
         """The command-line flag, such as `--paxos-heartbeat-ms` for `paxos.heartbeat_ms`."""
-        return "--" + re.sub(r"[._]", "-", self.key)
+        return flag_of(self.key)
 
     @property
     def choices(self) -> tuple[str, ...]:
@@ -128,6 +134,11 @@ def variable_of(key: str) -> str:
     return ENV_PREFIX + key.replace(".", "_").upper()
 
 
+def flag_of(key: str) -> str:
+    """Return the command-line flag for a dotted key."""
+    return "--" + re.sub(r"[._]", "-", key)
+
+
 def settings_of(tree: type, prefix: str = "") -> dict[str, Setting]:
     """Return all settings in a tree of dataclasses by dotted key, in declaration order."""
     found: dict[str, Setting] = {}
@@ -147,14 +158,16 @@ def settings_of(tree: type, prefix: str = "") -> dict[str, Setting]:
 def read(tree: type, file: Path | None, environ: Mapping[str, str], flags: Mapping[str, str]) -> dict[str, Any]:
     """Return the values that the sources set, by dotted key. Later sources override earlier ones.
 
-    `flags` are strings by dotted key. Raises ConfigError for an unreadable file, an unknown key or variable, a
-    value of the wrong type or out of range, and a required setting that no source sets.
+    `flags` are strings by dotted key. Raises ConfigError for an unreadable file, an unknown or removed setting,
+    a value of the wrong type or out of range, and a required setting that no source sets.
     """
     settings = settings_of(tree)
     values: dict[str, Any] = {}
+    table = {} if file is None else _load(file)
+    _reject_removed(file, table, environ, flags)
 
     if file is not None:
-        for key, raw in _flatten(_load(file), settings, file):
+        for key, raw in _flatten(table, settings, file):
             values[key] = _parse_value(settings[key], raw, f"{file}: {key}")
     for variable, key in _variables(environ, settings):
         values[key] = _parse_value(settings[key], environ[variable], variable)
@@ -195,6 +208,18 @@ def _load(file: Path) -> dict[str, Any]:
         raise ConfigError(f"cannot read {file}: {error.strerror}") from error
     except (ValueError, RecursionError) as error:  # Deeply nested lists raise RecursionError.
         raise ConfigError(f"{file} is not valid TOML: {error}") from error
+
+
+def _reject_removed(
+    file: Path | None, table: Collection[str], environ: Collection[str], flags: Collection[str]
+) -> None:
+    for key, edit in REMOVED.items():
+        if key in table:
+            raise ConfigError(f"{file}: {key} has been removed: {edit}")
+        if variable_of(key) in environ:
+            raise ConfigError(f"{variable_of(key)} has been removed: {edit}")
+        if key in flags:
+            raise ConfigError(f"{flag_of(key)} has been removed: {edit}")
 
 
 def _flatten(

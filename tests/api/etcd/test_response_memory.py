@@ -36,8 +36,8 @@ class Reads:
         self.unsent: list[Callable[[], None]] = []
         self._services = services
 
-    def start(self, copies: int = 1, **fields: Any) -> asyncio.Task[Any]:
-        rpc = EtcdRpc(when_sent=self.unsent.append, copies=copies)
+    def start(self, **fields: Any) -> asyncio.Task[Any]:
+        rpc = EtcdRpc(when_sent=self.unsent.append)
         return asyncio.create_task(self._services.kv.range(etcd.RangeRequest(**ALL, **fields), rpc))
 
 
@@ -69,11 +69,10 @@ async def test_an_unread_response_keeps_only_the_memory_that_it_uses(clock: Virt
     assert is_unused(services.keyspace)
 
 
-@pytest.mark.parametrize("options", [{"copies": 3}, {"sort_target": "MOD"}], ids=["grpcio", "sorted"])
 @virtual_time
-async def test_a_response_that_could_never_fit_fails(clock: VirtualClock, options: dict[str, Any]) -> None:
+async def test_a_response_that_could_never_fit_fails(clock: VirtualClock) -> None:
     services = await filled(clock, memory_bytes=4 * RESPONSE_BYTES)
-    error = await error_of(Reads(services).start(**options))
+    error = await error_of(Reads(services).start(sort_target="MOD"))
     assert error.code == Status.RESOURCE_EXHAUSTED and "limits.memory_bytes" in error.message
     assert is_unused(services.keyspace)
 
@@ -122,7 +121,7 @@ async def test_a_huge_revision_waits_for_memory_and_keeps_it_until_it_is_sent(
 @virtual_time
 async def test_parts_are_freed_in_steps(clock: VirtualClock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "FREED_PER_ITERATION", 2)
-    room, freed = memory.MemoryReservation(memory.ResponseMemory(1000, 0, clock), 1, ""), list[int]()
+    room, freed = memory.MemoryReservation(memory.ResponseMemory(1000, 0, clock), ""), list[int]()
 
     class Part(bytes):
         def __del__(self) -> None:

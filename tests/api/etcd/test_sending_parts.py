@@ -1,7 +1,4 @@
-"""Each transport sends a response that was built in parts as one message."""
-
-from types import SimpleNamespace
-from typing import Any
+"""The gRPC server sends a response that was built in parts as one message."""
 
 import pytest
 
@@ -41,17 +38,3 @@ async def test_an_unread_response_does_not_affect_others_on_its_connection(clock
     await port.settle()
     assert is_unused(node.api.keyspace)
     await port.close()
-
-
-@virtual_time
-async def test_grpcio_gets_one_string_whose_copies_are_counted(clock: VirtualClock) -> None:
-    node, done = filled(clock), list[Any]()
-    details: Any = SimpleNamespace(method=RANGE)
-    handler: Any = next(filter(None, (each.service(details) for each in services_of(node.api))))
-    context = SimpleNamespace(time_remaining=lambda: None, invocation_metadata=tuple, add_done_callback=done.append)
-    response = await handler.unary_unary(handler.request_deserializer(EVERYTHING), context)
-    assert values_in(handler.response_serializer(response)) == VALUES
-    pool = node.api.keyspace.memory.ordinary
-    assert (pool.capacity - pool.free) // MIB == 3 * len(VALUES)
-    done.pop()(context)
-    assert is_unused(node.api.keyspace)

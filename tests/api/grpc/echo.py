@@ -11,7 +11,6 @@ from typing import Any
 
 import grpc
 
-from ostraka_server.api.grpc import server as engines
 from ostraka_server.api.grpc.credentials import credentials_of
 from ostraka_server.api.grpc.policy import native_policy
 from ostraka_server.api.grpc.server import listen, new_server
@@ -34,7 +33,7 @@ def on_new_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[...,
         asyncio.get_running_loop().set_exception_handler(lambda _, report: reports.append(report))
         await test(**arguments)
         problems = [report for report in reports if not _is_for_an_earlier_loop(report)]
-        assert not problems or engines.DEFAULT_ENGINE == "grpcio", problems
+        assert not problems, problems
 
     @wraps(test)
     def run(**arguments: Any) -> None:

@@ -1,7 +1,7 @@
 """A client that misbehaves gets bounded memory and a bounded part of each iteration, and disturbs no other client.
 
 Most tests run the built-in engine without sockets. They count its function calls instead of measuring time, so they do
-not depend on the engine's own estimate of its costs. The last tests check both engines from outside.
+not depend on the engine's own estimate of its costs. The last tests check it from outside.
 """
 
 import asyncio
@@ -28,7 +28,6 @@ from tests.api.grpc.tls_clients import context_of
 from tests.api.serving import serving
 from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time
-from tests.rigs.engines import both_engines
 from tests.rigs.http2_client import CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, Http2Client, frame, message
 from tests.rigs.memory_port import CHAT, DOWNLOAD, READ_BYTES, UNARY, MemoryPort, Service
 from tests.tls.organization import Organization
@@ -384,7 +383,6 @@ async def test_tiny_tls_records_are_spread_over_iterations(clock: VirtualClock, 
 
 
 @pytest.mark.deep
-@both_engines
 @pytest.mark.parametrize("abuse", [*FLOODS, *FATAL])
 @on_new_loop
 async def test_another_client_is_served_during_and_after_abuse(abuse: str) -> None:
@@ -396,7 +394,6 @@ async def test_another_client_is_served_during_and_after_abuse(abuse: str) -> No
         assert (await other.call(UNARY, b"later")).messages == [b"later"]
 
 
-@both_engines
 @on_new_loop
 async def test_a_client_that_never_reads_does_not_block_another_one() -> None:
     async with serving(Service(BootClock()).add_to) as address, h2.connect(address) as other:

@@ -87,12 +87,10 @@ async def send_together(client: Http2Client, api: Api, attempts: list[Attempt], 
 @pytest.mark.scaled
 @pytest.mark.parametrize("api", APIS.values(), ids=list(APIS))
 @on_new_loop
-async def test_interleaved_users_never_get_the_rights_of_another_or_of_the_node(
-    api: Api, engine: str, tmp_path: Path
-) -> None:
+async def test_interleaved_users_never_get_the_rights_of_another_or_of_the_node(api: Api, tmp_path: Path) -> None:
     random, numbers, written = Random(1), count(), {b"alice/secret", b"bob/secret"}
     users = (change for name in USERS for change in user_with_own_keys(name))
-    async with guarded_node(tmp_path, engine, *users) as config, connect(getattr(config, api.setting)) as client:
+    async with guarded_node(tmp_path, *users) as config, connect(getattr(config, api.setting)) as client:
         for key in written:
             request = kv.PutRequest(key=key, value=b"value of " + key).SerializeToString()
             assert (await client.call(api.put, request, bearer("root"))).status == OK

@@ -11,12 +11,10 @@ from ostraka_server.config import Address
 from tests.api.grpc.echo import UNARY, call_compressed, echo_server, noise, on_new_loop
 from tests.api.grpc.tls_clients import VERSIONS, context_of
 from tests.rigs import http2_client as h2
-from tests.rigs.engines import both_engines
 from tests.rigs.http2_client import connect, frame, message
 from tests.tls.organization import Organization
 
 
-@both_engines
 @pytest.mark.parametrize("encoding", ["gzip", "deflate"])
 @on_new_loop
 async def test_an_empty_message_may_be_marked_as_compressed(encoding: str) -> None:
@@ -24,7 +22,6 @@ async def test_an_empty_message_may_be_marked_as_compressed(encoding: str) -> No
         assert (await call_compressed(client, encoding, b"")).messages == [b""]
 
 
-@both_engines
 @on_new_loop
 async def test_pings_that_measure_the_bandwidth_during_a_large_response_are_allowed() -> None:
     async with echo_server() as echo, connect(echo.address) as client:

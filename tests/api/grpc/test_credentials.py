@@ -15,7 +15,6 @@ from ostraka_server.api.grpc.credentials import credentials_of
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
 from tests.access.guarded_node import GuardedNode, token_of
-from tests.rigs.engines import both_engines
 from tests.tls.handshakes import EC, issue
 
 BEARER = "authorization", f"Bearer {token_of('b')}"
@@ -52,7 +51,6 @@ def test_a_token_from_an_unknown_peer_is_rejected_without_being_called_exposed(p
 
 
 @pytest.mark.long
-@both_engines
 def test_a_service_runs_as_the_user_of_the_token_or_else_of_the_certificate(tmp_path: Path) -> None:
     for name in ("ca", "n1", "a.example"):
         issue(tmp_path, name, EC + "P-256")

@@ -1,10 +1,9 @@
-"""Both engines accept every way in which HTTP/2 can frame an RPC, and observe flow control in both directions.
+"""The engine accepts every way in which HTTP/2 can frame an RPC, and observes flow control in both directions.
 
 The client fails a test if the server exceeds a window or the frame size.
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 
 import pytest
 
@@ -12,7 +11,6 @@ from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX
 from ostraka_server.config import Limits
 from tests.api.grpc.echo import CHAT, COLLECT, DEAF, FAIL, HOLD, REPEAT, UNARY, echo_server, noise, on_new_loop
 from tests.rigs import http2_client as h2
-from tests.rigs.engines import both_engines
 from tests.rigs.http2_client import (
     CONTINUATION,
     DATA,
@@ -30,8 +28,6 @@ from tests.rigs.http2_client import (
     message,
     padded,
 )
-
-pytestmark = both_engines
 
 
 async def settle(client: Http2Client) -> None:
@@ -118,20 +114,17 @@ async def test_priorities_are_ignored() -> None:
 
 @pytest.mark.parametrize("size", [0, 1, 255])
 @on_new_loop
-async def test_padding_is_removed_and_its_window_is_returned(size: int, engine: str) -> None:
-    """grpcio does not support padding. It closes the connection, and may first end the stream with UNAVAILABLE."""
+async def test_padding_is_removed_and_its_window_is_returned(size: int) -> None:
     request = noise(300)
     async with echo_server() as echo, connect(echo.address) as client:
         stream = client.new_stream()
         client.send(frame(HEADERS, END_HEADERS | PADDED, stream, padded(client.header_block(UNARY), size)))
-        with suppress(ConnectionError):
-            for piece in (b"", *(bytes([byte]) for byte in message(request))):
-                await client.until(lambda: client.send_window(stream) >= 2 + size)
-                client.send_data(stream, padded(piece, size), PADDED)
-            await (client.until_closed() if engine == "grpcio" else client.response(stream))
-        served = [] if engine == "grpcio" else [request]
-        assert (echo.requests, client.responses[stream].messages) == (served, served)
-        assert client.is_closed == (engine == "grpcio")
+        for piece in (b"", *(bytes([byte]) for byte in message(request))):
+            await client.until(lambda: client.send_window(stream) >= 2 + size)
+            client.send_data(stream, padded(piece, size), PADDED)
+        await client.response(stream)
+        assert (echo.requests, client.responses[stream].messages) == ([request], [request])
+        assert not client.is_closed
 
 
 @pytest.mark.parametrize("piece_bytes", [5, 50, 1000])
@@ -204,7 +197,7 @@ async def test_a_stream_above_the_limit_is_refused_until_another_one_ends() -> N
         echo.free.set()
         assert [(await client.response(stream)).status for stream in held] == [0, 0]
         while (await client.call(UNARY)).status != 0:
-            pass  # grpcio releases a stream slightly later.
+            pass
 
 
 # Flow control

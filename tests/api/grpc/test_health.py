@@ -12,7 +12,6 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from ostraka_server.api.grpc.health import NODE, NOT_SERVING, SERVING, UNKNOWN, Health
 from ostraka_server.gateway.routing import RoutingTable, Shard, ShardDescriptor
 from tests.api.serving import serving
-from tests.rigs.engines import both_engines
 from tests.rigs.node.base import hosting
 from tests.rigs.node.stepped import Cluster
 
@@ -82,7 +81,6 @@ async def client(health: Health) -> AsyncIterator[HealthStub]:
         yield HealthStub(channel)
 
 
-@both_engines
 def test_check_returns_the_status_or_lists_the_known_services() -> None:
     async def main() -> None:
         health = Health([KV])
@@ -100,7 +98,6 @@ def test_check_returns_the_status_or_lists_the_known_services() -> None:
     asyncio.run(main())
 
 
-@both_engines
 def test_watch_reports_the_current_status_and_each_change() -> None:
     async def main() -> None:
         cluster, health = Cluster(), Health([KV])
@@ -118,7 +115,6 @@ def test_watch_reports_the_current_status_and_each_change() -> None:
     asyncio.run(main())
 
 
-@both_engines
 def test_a_shard_that_is_not_known_yet_can_be_watched() -> None:
     async def main() -> None:
         cluster, health = Cluster(), Health([KV])
@@ -132,7 +128,6 @@ def test_a_shard_that_is_not_known_yet_can_be_watched() -> None:
     asyncio.run(main())
 
 
-@both_engines
 def test_cancelling_one_watch_does_not_affect_others() -> None:
     """With the servicer of grpcio-health-checking, the second watch would wait forever."""
 

@@ -12,9 +12,6 @@ from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
 from tests.rigs.clocks import ManualClock
-from tests.rigs.engines import both_engines
-
-pytestmark = both_engines
 
 Context = grpc.aio.ServicerContext[Any, Any]
 OK, CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, NOT_FOUND = 0, 1, 2, 4, 5

@@ -1,4 +1,4 @@
-"""Both engines drain old and idle connections in two steps, as they do when they stop, and detect dead clients."""
+"""The engine drains old and idle connections in two steps, as it does when it stops, and detects dead clients."""
 
 import asyncio
 from contextlib import AsyncExitStack, suppress
@@ -11,10 +11,7 @@ from ostraka_server.config import Limits
 from tests.api.grpc.draining import expect_first_step, hold, pings
 from tests.api.grpc.echo import CHAT, NEVER_MS, UNARY, Echo, echo_server, noise, on_new_loop
 from tests.rigs import http2_client as h2
-from tests.rigs.engines import both_engines
 from tests.rigs.http2_client import ACK, NO_ERROR, PING, Http2Client, connect, frame, message
-
-pytestmark = both_engines
 
 SOON_MS = 50
 
@@ -47,31 +44,21 @@ async def test_an_old_connection_is_drained_in_two_steps() -> None:
 
 
 @on_new_loop
-async def test_a_server_that_stops_drains_its_connections_in_two_steps(engine: str) -> None:
+async def test_a_server_that_stops_drains_its_connections_in_two_steps() -> None:
     async with echo_server() as echo, connect(echo.address) as client:
-        held = await hold(client, echo)
+        await hold(client, echo)
         client.answers_pings = False
         stopping = asyncio.create_task(echo.server.stop(NEVER_MS / 1000))
         await expect_first_step(client)
-        if engine == "builtin":  # grpcio cancels an RPC that was on its way.
-            held = await hold(client, echo)
+        held = await hold(client, echo)  # This RPC was on its way.
         await expect_second_step(client, echo, held)
         client.writer.close()
         await stopping
 
 
-@pytest.mark.parametrize(
-    ("engine", "limits"),
-    [
-        pytest.param("builtin", Limits(connection_age_ms=1), id="builtin-old"),
-        pytest.param("builtin", Limits(connection_idle_ms=1), id="builtin-idle"),
-        pytest.param("grpcio", Limits(connection_age_ms=1), id="grpcio-old", marks=pytest.mark.deep),
-    ],
-    indirect=["engine"],
-)
+@pytest.mark.parametrize("limits", [Limits(connection_age_ms=1), Limits(connection_idle_ms=1)], ids=["old", "idle"])
 @on_new_loop
 async def test_a_slow_handshake_is_not_cut_short_by_the_other_timers(limits: Limits) -> None:
-    """grpcio does count the handshake as idle time, and may then close the connection without a GOAWAY."""
     async with echo_server(limits) as echo, connect(echo.address, handshake=False) as slow:
         async with connect(echo.address, handshake=False) as later:
             later.send(h2.PREFACE, h2.settings({}))
@@ -206,7 +193,7 @@ async def test_a_response_forgives_early_pings() -> None:
 async def test_a_ping_after_the_minimum_interval_is_not_early() -> None:
     async with echo_server() as echo, connect(echo.address) as client:
         await ping(client, PING_STRIKES_MAX + 1)
-        await BootClock().sleep(1.1 * PING_INTERVAL_MIN_MS / 1000)  # grpcio's clock cannot be replaced.
+        await BootClock().sleep(1.1 * PING_INTERVAL_MIN_MS / 1000)
         await ping(client, 1)
         assert (await client.call(UNARY)).status == 0
 

@@ -14,7 +14,6 @@ from ostraka_server.api.grpc.orca import SERVICE, TRAILER, TRAILERS_MAX, Trailer
 from tests.api.grpc.load_reports import METHOD, adding
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
-from tests.rigs.engines import both_engines
 
 UTILIZATIONS = (0.9, 0.1, 0.3)
 SETTLED = 20
@@ -62,7 +61,6 @@ OUT_OF_BAND = BY_TRAILERS | {"enableOobLoadReport": True, "oobReportingPeriod": 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("config", [BY_TRAILERS, OUT_OF_BAND], ids=["trailers", "out of band"])
-@both_engines
 def test_grpcs_own_policy_weighs_nodes_by_their_reports(config: dict[str, object]) -> None:
     expected = [1 / each for each in UTILIZATIONS]
     found = asyncio.run(shares(config))
@@ -70,7 +68,6 @@ def test_grpcs_own_policy_weighs_nodes_by_their_reports(config: dict[str, object
 
 
 @pytest.mark.deep
-@both_engines
 def test_reports_are_streamed_at_the_requested_interval() -> None:
     async def scenario() -> None:
         load, request = SteadyLoad(0.25), LoadReportRequest()

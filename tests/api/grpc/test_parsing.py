@@ -15,9 +15,6 @@ from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
-from tests.rigs.engines import both_engines
-
-pytestmark = both_engines
 
 GARBAGE = b"\xff\xff\xff"
 

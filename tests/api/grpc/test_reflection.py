@@ -13,9 +13,6 @@ from grpc_reflection.v1alpha import reflection_pb2 as v1alpha
 
 from tests.api.grpc.reflected_services import SERVICES, add_all, grpcurl
 from tests.api.serving import serving
-from tests.rigs.engines import both_engines
-
-pytestmark = both_engines
 
 V1 = "grpc.reflection.v1.ServerReflection"
 V1ALPHA = "grpc.reflection.v1alpha.ServerReflection"

@@ -1,4 +1,4 @@
-"""Both engines implement gRPC's statuses, metadata, deadlines, cancellation, half-close and compression."""
+"""The engine implements gRPC's statuses, metadata, deadlines, cancellation, half-close and compression."""
 
 import gzip
 import json
@@ -23,7 +23,6 @@ from tests.api.grpc.echo import (
     on_new_loop,
 )
 from tests.rigs import http2_client as h2
-from tests.rigs.engines import both_engines
 from tests.rigs.http2_client import END_STREAM, Headers, Http2Client, connect, message
 
 OK, DEADLINE_EXCEEDED, NOT_FOUND, RESOURCE_EXHAUSTED, UNIMPLEMENTED, INTERNAL = 0, 4, 5, 8, 12, 13
@@ -38,7 +37,6 @@ async def inspected(client: Http2Client, headers: Headers = ()) -> Any:
 # Statuses and metadata
 
 
-@both_engines
 @on_new_loop
 async def test_a_response_has_headers_a_message_and_trailers() -> None:
     async with echo_server() as echo, connect(echo.address) as client:
@@ -50,7 +48,6 @@ async def test_a_response_has_headers_a_message_and_trailers() -> None:
         assert response.messages == [b"hello"]
 
 
-@both_engines
 @pytest.mark.parametrize(("path", "status"), [(FAIL, NOT_FOUND), ("/test.Echo/Missing", UNIMPLEMENTED)])
 @on_new_loop
 async def test_an_error_without_a_response_has_only_trailers(path: str, status: int) -> None:
@@ -62,7 +59,6 @@ async def test_an_error_without_a_response_has_only_trailers(path: str, status: 
         assert not response.body
 
 
-@both_engines
 @on_new_loop
 async def test_the_message_of_a_status_is_percent_encoded() -> None:
     text = "100% of\tключ\r\n😀 +~"
@@ -72,7 +68,6 @@ async def test_the_message_of_a_status_is_percent_encoded() -> None:
         assert response.details == text
 
 
-@both_engines
 @on_new_loop
 async def test_the_handler_receives_the_metadata_of_the_application() -> None:
     sent = [("text", "a%20b"), ("text", "again"), ("empty", ""), ("plain-bin", "AP8"), ("padded-bin", "AP8=")]
@@ -83,7 +78,6 @@ async def test_the_handler_receives_the_metadata_of_the_application() -> None:
         assert known["peer"] == "ipv4:{}:{}".format(*client.writer.get_extra_info("sockname"))
 
 
-@both_engines
 @pytest.mark.parametrize("value", ["", "AA", "+/8", "+/+/"])
 @on_new_loop
 async def test_binary_trailers_are_base64_without_padding(value: str) -> None:
@@ -95,7 +89,6 @@ async def test_binary_trailers_are_base64_without_padding(value: str) -> None:
 # Deadlines and cancellation
 
 
-@both_engines
 @on_new_loop
 async def test_the_handler_knows_the_deadline_in_every_unit() -> None:
     seconds = {"2H": 7200, "70M": 4200, "900S": 900, "600000m": 600, "99999999u": 100}
@@ -105,7 +98,6 @@ async def test_the_handler_knows_the_deadline_in_every_unit() -> None:
             assert 0.5 * expected < (await inspected(client, [("grpc-timeout", timeout)]))["seconds"] < expected + 1
 
 
-@both_engines
 @pytest.mark.parametrize("path", [HOLD, CHAT])
 @pytest.mark.parametrize("timeout", ["0n", "20000000n"])
 @on_new_loop
@@ -119,7 +111,6 @@ async def test_the_server_ends_only_the_rpcs_whose_deadline_has_passed(path: str
         assert (await client.response(streams[0])).messages == [b"hold"]
 
 
-@both_engines
 @on_new_loop
 async def test_a_deadline_ends_an_rpc_whose_request_is_incomplete() -> None:
     async with echo_server() as echo, connect(echo.address) as client:
@@ -128,7 +119,6 @@ async def test_a_deadline_ends_an_rpc_whose_request_is_incomplete() -> None:
         assert not echo.requests
 
 
-@both_engines
 @on_new_loop
 async def test_a_deadline_ends_an_rpc_whose_response_is_not_read() -> None:
     async with echo_server() as echo, connect(echo.address, {h2.INITIAL_WINDOW_SIZE: 1}) as client:
@@ -138,7 +128,6 @@ async def test_a_deadline_ends_an_rpc_whose_response_is_not_read() -> None:
         assert response.reset == h2.CANCEL or response.status == DEADLINE_EXCEEDED
 
 
-@both_engines
 @pytest.mark.parametrize("path", [HOLD, CHAT])
 @on_new_loop
 async def test_a_reset_cancels_only_its_own_handler(path: str) -> None:
@@ -154,7 +143,6 @@ async def test_a_reset_cancels_only_its_own_handler(path: str) -> None:
         assert not client.responses[cancelled].body
 
 
-@both_engines
 @on_new_loop
 async def test_a_reset_stream_frees_its_place_before_its_context_is_collected() -> None:
     async with echo_server(Limits(streams_per_connection_max=16)) as echo, connect(echo.address) as client:
@@ -166,7 +154,6 @@ async def test_a_reset_stream_frees_its_place_before_its_context_is_collected() 
             assert (await client.call(UNARY, b"hello")).messages == [b"hello"]
 
 
-@both_engines
 @pytest.mark.parametrize("how", ["close", "abort", "write_eof"])
 @on_new_loop
 async def test_the_end_of_a_connection_cancels_its_handlers(how: str) -> None:
@@ -179,7 +166,6 @@ async def test_the_end_of_a_connection_cancels_its_handlers(how: str) -> None:
             await echo.cancelled.acquire()
 
 
-@both_engines
 @on_new_loop
 async def test_a_request_that_is_reset_before_its_last_byte_never_reaches_the_handler() -> None:
     async with echo_server() as echo, connect(echo.address) as client:
@@ -193,7 +179,6 @@ async def test_a_request_that_is_reset_before_its_last_byte_never_reaches_the_ha
 # Half-close
 
 
-@both_engines
 @on_new_loop
 async def test_responses_continue_after_the_client_has_ended_its_requests() -> None:
     async with echo_server() as echo, connect(echo.address) as client:
@@ -206,7 +191,6 @@ async def test_responses_continue_after_the_client_has_ended_its_requests() -> N
         assert (response.messages, response.status) == ([b"first", b"hold", b"last"], OK)
 
 
-@both_engines
 @pytest.mark.parametrize(("path", "responses"), [(COLLECT, [b""]), (CHAT, [])])
 @on_new_loop
 async def test_a_stream_of_requests_may_end_with_its_headers(path: str, responses: list[bytes]) -> None:
@@ -215,7 +199,6 @@ async def test_a_stream_of_requests_may_end_with_its_headers(path: str, response
         assert (response.messages, response.status) == (responses, OK)
 
 
-@both_engines
 @on_new_loop
 async def test_a_unary_rpc_completes_before_its_half_close_and_then_releases_its_stream() -> None:
     async with echo_server() as echo, connect(echo.address) as client:
@@ -230,7 +213,6 @@ async def test_a_unary_rpc_completes_before_its_half_close_and_then_releases_its
 # Compression
 
 
-@both_engines
 @pytest.mark.parametrize("encoding", COMPRESS)
 @pytest.mark.parametrize("size", [0, 100, 64 << 10, 1_500_000])
 @on_new_loop
@@ -240,7 +222,6 @@ async def test_a_compressed_request_is_inflated(encoding: str, size: int) -> Non
         assert (await call_compressed(client, encoding, COMPRESS[encoding](request))).messages == [request]
 
 
-@both_engines
 @on_new_loop
 async def test_each_message_of_a_stream_says_whether_it_is_compressed() -> None:
     compressed = message(gzip.compress(b"compressed"), is_compressed=True)
@@ -250,7 +231,6 @@ async def test_each_message_of_a_stream_says_whether_it_is_compressed() -> None:
         assert (await client.response(stream)).messages == [b"compressed,plain,compressed"]
 
 
-@both_engines
 @pytest.mark.parametrize("encoding", COMPRESS)
 @pytest.mark.parametrize("limit", [1000, 200_000])
 @on_new_loop
@@ -263,7 +243,6 @@ async def test_the_size_limit_applies_to_the_inflated_request(encoding: str, lim
 
 @on_new_loop
 async def test_the_builtin_engine_stops_inflating_soon_after_the_limit() -> None:
-    """grpcio inflates the whole message before it compares the size."""
     compressed = gzip.compress(bytes(32 << 20), 1)
     async with echo_server(request_bytes_max=1 << 20) as echo, connect(echo.address) as client:
         tracemalloc.start()
@@ -274,7 +253,6 @@ async def test_the_builtin_engine_stops_inflating_soon_after_the_limit() -> None
             tracemalloc.stop()
 
 
-@both_engines
 @pytest.mark.parametrize("size", [100, 200_000])
 @on_new_loop
 async def test_a_request_that_cannot_be_inflated_completely_never_reaches_the_handler(size: int) -> None:

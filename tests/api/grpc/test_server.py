@@ -15,10 +15,7 @@ from ostraka_server.api.grpc import policy as module
 from ostraka_server.api.grpc.policy import METADATA_BYTES_MAX
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.config import Address, Limits
-from tests.rigs.engines import both_engines
 from tests.rigs.http2_client import connect
-
-pytestmark = both_engines
 
 
 class Echo:

@@ -1,4 +1,4 @@
-"""Both engines treat TLS alike: ALPN, client certificates and their names, renewals, and unfinished handshakes.
+"""TLS on a gRPC port: ALPN, client certificates and their names, renewals, and unfinished handshakes.
 
 `tests/tls` covers the key types, the CAs and the files of all ports.
 """
@@ -19,7 +19,6 @@ from ostraka_server.tls.listening import HANDSHAKES_MAX
 from tests.api.grpc.echo import HOLD, INSPECT, UNARY, Echo, echo_server, noise, on_new_loop
 from tests.api.grpc.tls_clients import VERSIONS, context_of
 from tests.rigs import http2_client as h2
-from tests.rigs.engines import both_engines
 from tests.rigs.http2_client import Http2Client, connect, message
 from tests.tls.organization import Organization
 
@@ -79,7 +78,6 @@ async def handshakes(echo: Echo, context: ssl.SSLContext, count: int) -> AsyncIt
 
 
 @pytest.mark.scaled
-@both_engines
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
 @pytest.mark.parametrize("offered", [("h2",), ("http/1.1", "h2")], ids=",".join)
 @on_new_loop
@@ -91,16 +89,14 @@ async def test_http2_is_negotiated(organization: Organization, version: ssl.TLSV
         assert (await client.call(UNARY, noise(500_000))).messages == [noise(500_000)]
 
 
-@both_engines
 @pytest.mark.parametrize("offered", [(), ("http/1.1",)], ids=["nothing", "HTTP/1.1"])
 @on_new_loop
-async def test_only_grpcio_insists_on_alpn(organization: Organization, engine: str, offered: list[str]) -> None:
+async def test_alpn_is_not_required(organization: Organization, offered: list[str]) -> None:
     """The built-in engine goes by the preface, so a proxy that cannot negotiate a protocol works too."""
     async with echo_server(None, organization.node("n1")) as echo:
-        assert await is_served(echo, context_of(organization, protocols=offered)) == (engine == "builtin")
+        assert await is_served(echo, context_of(organization, protocols=offered))
 
 
-@both_engines
 @on_new_loop
 async def test_plain_text_is_not_served(organization: Organization) -> None:
     async with echo_server(None, organization.node("n1")) as echo, connect(echo.address, handshake=False) as client:
@@ -115,11 +111,10 @@ async def test_plain_text_is_not_served(organization: Organization) -> None:
 
 
 @pytest.mark.deep
-@both_engines
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
 @on_new_loop
 async def test_only_a_valid_client_certificate_is_accepted(
-    organization: Organization, version: ssl.TLSVersion, engine: str, caplog: pytest.LogCaptureFixture
+    organization: Organization, version: ssl.TLSVersion, caplog: pytest.LogCaptureFixture
 ) -> None:
     organization.issue("strangers", "strangers")
     organization.issue("stranger", "strangers", "shop.example.com")
@@ -130,10 +125,9 @@ async def test_only_a_valid_client_certificate_is_accepted(
         assert served == ["shop", "n2"]
         assert len(echo.requests) == 2
     logged = [each for each in caplog.records if each.message == "TLS handshake failed"]
-    assert len(logged) == (3 if engine == "builtin" else 0), "grpcio does not report failed handshakes"
+    assert len(logged) == 3
 
 
-@both_engines
 @on_new_loop
 async def test_each_connection_has_the_names_of_its_own_certificate(organization: Organization) -> None:
     organization.issue("bank", "clients", "bank.example.com", "*.bank.example.com")
@@ -147,7 +141,6 @@ async def test_each_connection_has_the_names_of_its_own_certificate(organization
             assert await names_of(bank) == ["*.bank.example.com", "bank", "bank.example.com"]
 
 
-@both_engines
 @on_new_loop
 async def test_a_certificate_that_the_port_does_not_verify_identifies_nobody(organization: Organization) -> None:
     context = context_of(organization, "shop")
@@ -155,7 +148,6 @@ async def test_a_certificate_that_the_port_does_not_verify_identifies_nobody(org
         assert await names_of(client) == []
 
 
-@both_engines
 @on_new_loop
 async def test_a_renewal_applies_to_new_connections_and_does_not_disturb_open_ones(organization: Organization) -> None:
     def presented(client: Http2Client) -> set[str]:
@@ -178,7 +170,6 @@ async def test_a_renewal_applies_to_new_connections_and_does_not_disturb_open_on
 
 
 @pytest.mark.deep
-@both_engines
 @on_new_loop
 async def test_unfinished_handshakes_do_not_keep_other_clients_waiting(organization: Organization) -> None:
     """`HANDSHAKES_MAX` applies only to the other ports."""
@@ -194,7 +185,6 @@ async def test_unfinished_handshakes_do_not_keep_other_clients_waiting(organizat
             await each.complete()
 
 
-@both_engines
 @on_new_loop
 async def test_unfinished_handshakes_count_toward_the_limit_on_connections(organization: Organization) -> None:
     context = context_of(organization)
@@ -208,7 +198,6 @@ async def test_unfinished_handshakes_count_toward_the_limit_on_connections(organ
             pass  # The server notices slightly later that the connections have ended.
 
 
-@both_engines
 @pytest.mark.parametrize("steps", [0, 1])
 @on_new_loop
 async def test_an_unfinished_handshake_times_out(organization: Organization, steps: int) -> None:
@@ -227,7 +216,6 @@ async def test_an_unfinished_handshake_times_out(organization: Organization, ste
 async def test_the_builtin_engine_performs_a_bounded_number_of_handshakes_in_one_iteration(
     organization: Organization, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """grpcio performs its handshakes on other threads."""
     context, do_handshake, steps = context_of(organization), ssl.SSLObject.do_handshake, [0]
 
     def counted(session: ssl.SSLObject) -> None:

@@ -1,8 +1,7 @@
-"""With either engine, a real client sees UNAVAILABLE when it returns to a stream that the node has ended."""
+"""A real client sees UNAVAILABLE when it returns to a stream that the node has ended."""
 
 import asyncio
 from collections.abc import AsyncIterator
-from math import inf
 
 import grpc
 import pytest
@@ -10,25 +9,21 @@ import pytest
 from ostraka._transport import DETAIL_KEY
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import ErrorDetail
-from ostraka_server.api.grpc import metered_stream
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.calls import unsent
 from tests.api.grpc.echo import on_new_loop
 from tests.api.serving import serving
-from tests.rigs.engines import both_engines
 
 ENDLESS = "/t.T/Endless"
 SMALL_WINDOW = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 << 16)]
 
 
 @pytest.mark.deep
-@both_engines
 @pytest.mark.parametrize("size", [100_000, 4_000_000], ids=["small", "first response exceeds the window"])
 @on_new_loop
 async def test_a_stalled_stream_ends_with_unavailable(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
     monkeypatch.setattr(unsent, "STALLED_S", 0.1)
     monkeypatch.setattr(unsent, "WRITE_TIMEOUT_MS", 100)
-    monkeypatch.setattr(metered_stream, "READ_BYTES_PER_S_MIN", inf)
     stats, has_ended = RpcStats(), asyncio.Event()
 
     async def endless(request: bytes, context: object) -> AsyncIterator[bytes]:

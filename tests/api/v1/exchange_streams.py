@@ -9,12 +9,12 @@ import grpc
 from ostraka._transport import frames_pb2 as frames
 from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
-from ostraka_server.api.grpc.metered_stream import serve_metered
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Limits
 from tests.api.loads import SteadyLoad
 from tests.rigs.clocks import VirtualClock, turns
+from tests.rigs.metered_stream import serve_metered
 from tests.rigs.node.stepped import ScriptedNode
 from tests.shard.calls import put
 

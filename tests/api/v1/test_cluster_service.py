@@ -27,10 +27,7 @@ from ostraka_server.membership.roster import Applicant
 from ostraka_server.paxos.formation import Identity
 from tests.api.cluster_node import ClusterNode
 from tests.api.serving import serving
-from tests.rigs.engines import both_engines
 from tests.rigs.node.stepped import CLUSTER, Cluster
-
-pytestmark = both_engines
 
 if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2_grpc import ClusterAsyncStub

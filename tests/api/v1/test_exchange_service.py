@@ -12,14 +12,13 @@ from ostraka._transport import frames_pb2 as frames
 from ostraka._util.clock import BootClock
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
-from ostraka_server.api.grpc import metered_stream
 from ostraka_server.api.v1 import exchange_service as module
 from ostraka_server.calls.unsent import STALLED_S, WRITE_TIMEOUT_MS, Delay, Ending, UnsentResponses
 from ostraka_server.config import Limits
 from tests.api.serving import serving
 from tests.api.v1.exchange_streams import Stream, exchange_service, leading, with_a_large_value
+from tests.rigs import metered_stream
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
-from tests.rigs.engines import both_engines
 from tests.rigs.node.stepped import ScriptedNode
 from tests.shard.calls import get, local_get, put
 
@@ -345,7 +344,6 @@ async def read_to_the_end(stream: grpc.aio.StreamStreamCall[bytes, bytes]) -> No
 
 
 @pytest.mark.deep
-@both_engines
 def test_real_stream_of_a_client_that_never_reads_is_terminated() -> None:
     asyncio.run(send_and_never_read())
 

@@ -7,6 +7,7 @@ import pytest
 
 from ostraka._cli.commands.serve import serve
 from ostraka_server.config import Config
+from ostraka_server.config.settings import REMOVED, flag_of
 from tests.cli.fakes import Runner
 from tests.config_flags import FLAGS
 
@@ -41,6 +42,31 @@ def test_a_flag_overrides_a_variable_which_overrides_the_file(
     assert (config.node, paxos.heartbeat_ms, paxos.window_entries, paxos.election_timeout_ms) == ("n1", 30, 20, 910)
 
 
+@pytest.mark.parametrize("check", [(), ("--check",)], ids=["serve", "check"])
+@pytest.mark.parametrize(("key", "value"), [("rpc_engine", "grpcio"), ("listen_channelz", "127.0.0.1:9501")])
+def test_a_removed_setting_is_rejected_with_its_edit(
+    ostraka: Runner,
+    ran: list[Config],
+    tmp_path_factory: pytest.TempPathFactory,
+    monkeypatch: pytest.MonkeyPatch,
+    check: tuple[str, ...],
+    key: str,
+    value: str,
+) -> None:
+    def assert_rejected(source: str, *arguments: str) -> None:
+        result = ostraka("serve", *check, *ARGUMENTS, *arguments)
+        assert result.code == 2 and f"{source} has been removed: delete it" in result.err.decode()
+
+    file = tmp_path_factory.mktemp("d") / "node.toml"
+    file.write_text(f'{key} = "{value}"\n')
+    assert_rejected(f"node.toml: {key}", "--config", str(file))
+    flag = "--" + key.replace("_", "-")
+    assert_rejected(flag, flag, value)
+    monkeypatch.setenv(f"OSTRAKA_{key.upper()}", value)
+    assert_rejected(f"OSTRAKA_{key.upper()}")
+    assert not ran
+
+
 def test_the_command_returns_the_exit_code_of_the_node(ostraka: Runner, ran: list[Config]) -> None:
     assert ostraka("serve", *ARGUMENTS).code == 4
 
@@ -54,4 +80,4 @@ def test_an_invalid_setting_is_a_usage_error(ostraka: Runner, ran: list[Config])
 
 def test_every_setting_has_an_option() -> None:
     options = {option for parameter in serve.params for option in parameter.opts}
-    assert options == {"--config", "--check"} | {setting.flag for setting in Config.describe()}
+    assert options == {"--config", "--check", *map(flag_of, REMOVED), *(setting.flag for setting in Config.describe())}

@@ -92,8 +92,8 @@ client = ostraka.Client({cluster.nodes[0].address!r}, timeout=20)
 client.put("main", "")
 atexit.register(client.put, "handler", "")
 import colorsys, this
-from grpc_channelz.v1.channelz_pb2 import GetServersRequest  # A node imports this.
-GetServersRequest()
+from grpc_health.v1.health_pb2 import HealthCheckRequest  # A node imports this.
+HealthCheckRequest()
 print("colorsys" in sys.modules, "this" in sys.modules)
 """
     assert (printed(program), sorted(cluster.data)) == (["True False"], [b"handler", b"main"])

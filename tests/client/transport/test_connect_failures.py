@@ -15,7 +15,6 @@ from tests.certificates import create_certs
 from tests.client.transport.name_server import NAME, NameServer
 from tests.client.transport.servers import HTTP_1, NOBODY, NODE, message_of, responding, started
 from tests.rigs.clocks import FrozenClock
-from tests.rigs.engines import both_engines
 
 
 @pytest.fixture
@@ -29,7 +28,6 @@ def certs(tmp_path):
     ("node_has_tls", "client_has_tls", "expected"),
     [(True, False, "it requires TLS"), (False, True, "does not use TLS"), (True, True, f"is not valid for {NAME}")],
 )
-@both_engines
 def test_an_ip_address_without_a_listener_does_not_hide_the_error_of_the_node(
     node_has_tls, client_has_tls, expected, order, certs, monkeypatch
 ):

@@ -25,7 +25,6 @@ from tests.certificates import create_certs
 from tests.client.transport.name_server import NAME, NameServer
 from tests.client.transport.servers import HTTP_1, NODE, answered, error_of, message_of, responding, started
 from tests.rigs.clocks import FrozenClock
-from tests.rigs.engines import both_engines
 
 GRPC = {":status": "200", "content-type": "application/grpc"}
 RESPONSES = [
@@ -86,7 +85,6 @@ def test_a_stream_that_the_proxy_has_rejected_is_not_handed_out(status):
     asyncio.run(main())
 
 
-@both_engines
 def test_the_errors_of_a_nodes_grpc_library_keep_their_status():
     async def main():
         transport = GrpcTransport(FrozenClock())
@@ -207,7 +205,6 @@ async def tls_node(certs, host, **settings):
 
 
 @pytest.mark.deep
-@both_engines
 def test_a_client_whose_certificate_is_rejected_backs_off_like_any_failed_handshake(tmp_path, monkeypatch):
     async def main():
         own, other = create_certs(tmp_path / "own", "n1"), create_certs(tmp_path / "other", "n1")
@@ -218,7 +215,6 @@ def test_a_client_whose_certificate_is_rejected_backs_off_like_any_failed_handsh
     asyncio.run(main())
 
 
-@both_engines
 def test_a_certificate_without_the_ip_address_is_explained(tmp_path):
     async def main():
         certs = create_certs(tmp_path / "certs", "n1")

@@ -17,7 +17,6 @@ from ostraka_server.api.grpc import policy
 from ostraka_server.api.grpc import server as server_module
 from ostraka_server.config import Address, Limits
 from tests.client.transport.servers import answered, started
-from tests.rigs.engines import both_engines
 
 BELOW_GRPC_DEFAULT_S = 45
 """Without the right option, gRPC waits 60 s for the acknowledgement of a ping."""
@@ -121,7 +120,6 @@ def test_a_client_ends_the_stream_to_a_hung_node(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.deep
-@both_engines
 def test_a_node_ends_the_stream_of_a_hung_client(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         began, ended = asyncio.Event(), asyncio.Event()

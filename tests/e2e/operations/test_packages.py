@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.ci]
 
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 
-SDK = {"ostraka", "grpcio", "h2", "hpack", "hyperframe", "protobuf", "typing-extensions", "webencodings"}
+SDK = {"ostraka", "h2", "hpack", "hyperframe", "protobuf", "webencodings"}
 SQLITE_UTILS = {
     "sqlite-utils",
     "click-default-group",
@@ -35,11 +35,9 @@ SQLITE_UTILS = {
     "tabulate",
 }
 CLI = SDK | SQLITE_UTILS | {"click", "rich", "markdown-it-py", "mdurl", "pygments"}
-GRPC_SERVICES = {"grpcio-channelz", "grpcio-health-checking", "grpcio-reflection"}
+GRPC = {"grpcio", "grpcio-health-checking", "grpcio-reflection", "typing-extensions"}
 CRYPTOGRAPHY = {"cffi", "cryptography", "pycparser"}
-NODE = (
-    CLI | GRPC_SERVICES | CRYPTOGRAPHY | {"h11", "prometheus-client", "sortedcontainers", "uvloop", "xxhash", "zlib-ng"}
-)
+NODE = CLI | GRPC | CRYPTOGRAPHY | {"h11", "prometheus-client", "sortedcontainers", "uvloop", "xxhash", "zlib-ng"}
 
 MANUAL = (":(glob)docs/**/*.md", "deploy/README.md", "CHANGELOG.md")
 
@@ -169,6 +167,11 @@ def test_with_only_the_sdk_the_command_names_the_missing_extra(
 def test_without_the_server_a_node_command_names_the_missing_extra(cli: Environment, command: str) -> None:
     _assert_install_hint(cli, [command], "server,cli")
     assert "Examples:" in output(*cli.command("ostraka"), command, "--help")
+
+
+def test_without_grpcio_a_stub_says_what_to_install(sdk: Environment) -> None:
+    result = run(*sdk.command("python"), "-c", "import ostraka.v1.kv_pb2, ostraka.v1.kv_pb2_grpc")
+    assert result.stderr.endswith("kv_pb2_grpc needs grpcio, which the SDK does not install: pip install grpcio\n")
 
 
 def _assert_install_hint(environment: Environment, arguments: list[str], extras: str) -> None:

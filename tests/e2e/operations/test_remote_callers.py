@@ -111,11 +111,10 @@ def certs(tmp_path: Path) -> Path:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("engine", ["builtin", "grpcio"])
-def test_a_cluster_is_set_up_with_tokens_and_never_serves_a_stranger(site: Site, certs: Path, engine: str) -> None:
+def test_a_cluster_is_set_up_with_tokens_and_never_serves_a_stranger(site: Site, certs: Path) -> None:
     emergency, ada = site.directory / "emergency.token", site.directory / "ada.token"
     emergency.write_text("0123456789abcdef" * 4)
-    site.configure(3, f'rpc_engine = "{engine}"\naccess.admin_token_file = "{emergency}"\n{tls_settings(certs)}')
+    site.configure(3, f'access.admin_token_file = "{emergency}"\n{tls_settings(certs)}')
     for number in 1, 2, 3:
         site.start(number)
     stranger = f"--ca {certs}/ca.crt"

@@ -127,8 +127,7 @@ def test_certificates_are_replaced_under_load_and_no_call_is_lost(tmp_path: Path
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("engine", ["builtin", "grpcio"])
-def test_the_guide_replaces_the_cas_under_load_without_a_warning(engine: str, tmp_path: Path) -> None:
+def test_the_guide_replaces_the_cas_under_load_without_a_warning(tmp_path: Path) -> None:
     certs = create_certs(tmp_path / "certs", *NODES, clients=("shop",))
     own = {"cert": certs / "shop.crt", "key": certs / "shop.key"}
     old = shutil.copytree(certs, tmp_path / "old")
@@ -156,7 +155,6 @@ def test_the_guide_replaces_the_cas_under_load_without_a_warning(engine: str, tm
         assert "rejected the certificate" in await error_with(cluster, cert=old / "shop.crt", key=old / "shop.key")
 
     aging = settings(certs, f"[limits]\nconnection_age_ms = {AGE_MS}\n")
-    with_engine = ("env", f"OSTRAKA_RPC_ENGINE={engine}")
-    with configured(tmp_path / "cluster", settings=aging, certs=certs, wrapper=lambda node: with_engine) as cluster:
+    with configured(tmp_path / "cluster", settings=aging, certs=certs) as cluster:
         cluster.start()
         asyncio.run(replace_cas())

@@ -1,11 +1,10 @@
-"""Next to a misbehaving client, a healthy one gets the same results from both engines as from etcd.
+"""Next to a misbehaving client, a healthy one gets the same results from a node as from etcd.
 
 The nodes have small pools, so that each misbehavior exhausts one of them with little data.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack
 from hashlib import sha256
 from typing import Any, NamedTuple
 
@@ -14,7 +13,6 @@ from google.protobuf.message import Message
 
 from ostraka._util.clock import BootClock, time_limit
 from ostraka.errors import Status
-from ostraka_server.api.grpc.server import ENGINES
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.etcd.differential.connection import METHODS, TIMEOUT_S, Connection
 from tests.etcd.servers import running_ostraka
@@ -35,16 +33,10 @@ UNLIMITED = 1 << 30
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    """The address of a node for each engine."""
-    with ExitStack() as stack:
-        clusters = {
-            engine: stack.enter_context(
-                running_ostraka(tmp_path_factory.mktemp(engine), OSTRAKA_RPC_ENGINE=engine, **SMALL_POOLS)
-            )
-            for engine in ENGINES
-        }
-        yield {engine: cluster.with_replica for engine, cluster in clusters.items()}
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The address of a node."""
+    with running_ostraka(tmp_path_factory.mktemp("pairs"), **SMALL_POOLS) as cluster:
+        yield cluster.with_replica
 
 
 async def start(client: Http2Client, method: str, request: Message, window: int = UNLIMITED) -> int:
@@ -169,11 +161,10 @@ async def run_pair(address: str, pair: Pair) -> tuple[list[object], set[int | No
 
 
 @pytest.mark.parametrize("pair", PAIRS, ids=lambda pair: pair.misbehave.__name__ + "-shared" * pair.shares_connection)
-def test_a_healthy_client_is_served_as_by_etcd(real_etcd: Connection, nodes: dict[str, str], pair: Pair) -> None:
+def test_a_healthy_client_is_served_as_by_etcd(real_etcd: Connection, node: str, pair: Pair) -> None:
     expected, statuses = asyncio.run(run_pair(real_etcd.address, pair))
     assert statuses <= {0}
 
-    for engine, address in nodes.items():
-        seen, statuses = asyncio.run(run_pair(address, pair))
-        assert seen == expected, engine
-        assert statuses <= {0, Status.UNAVAILABLE}, "unlike etcd, a node may end a stalled stream, but not reject it"
+    seen, statuses = asyncio.run(run_pair(node, pair))
+    assert seen == expected
+    assert statuses <= {0, Status.UNAVAILABLE}, "unlike etcd, a node may end a stalled stream, but not reject it"

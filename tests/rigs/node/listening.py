@@ -40,13 +40,13 @@ def bearer(user: str | None) -> list[tuple[str, str]]:
 
 
 @asynccontextmanager
-async def guarded_node(directory: Path, engine: str, *changes: access.PolicyChange) -> AsyncIterator[Config]:
+async def guarded_node(directory: Path, *changes: access.PolicyChange) -> AsyncIterator[Config]:
     """Run a node with access control and etcd's API. Its policy has the admin `root`, and then `changes`."""
     root = new_user("root", [access.AccessGrant(permission=access.ADMIN)])
     policy = access.ChangePolicyRequest(changes=[*root, *changes, {"set_mode": access.ACCESS_ON}])
     with reserved(2) as (client, etcd):
         address = Address(HOST, client)
-        node = real_node(directory, rpc_engine=engine, listen_client=address, listen_etcd=Address(HOST, etcd))
+        node = real_node(directory, listen_client=address, listen_etcd=Address(HOST, etcd))
         running = asyncio.create_task(node.run(MachinePorts(node)))
         try:
             await _succeed(address, "/ostraka.v1.Cluster/Init", InitRequest())

@@ -13,7 +13,7 @@ from ostraka._cli.parameters import PathType
 from ostraka._cli.session import Failure
 from ostraka._util.extras import unable_to_run_nodes
 from ostraka_server.config import Config, ConfigError
-from ostraka_server.config.settings import Setting
+from ostraka_server.config.settings import REMOVED, Setting, flag_of
 lazy from ostraka_server.__main__ import run
 lazy from ostraka_server.node import preflight
 lazy from ostraka_server.node.rechecks import ConfigFile
@@ -31,7 +31,8 @@ def _serve(config: Path | None, check: bool, **flags: str | None) -> int:
     if problem:
         raise Failure(problem, Exit.NOT_INSTALLED)
 
-    texts = {setting.key: flags[setting.key.replace(".", "_")] for setting in Config.describe()}
+    keys = [*(setting.key for setting in Config.describe()), *REMOVED]
+    texts = {key: flags[key.replace(".", "_")] for key in keys}
     overrides = {key: text for key, text in texts.items() if text is not None}
     load = partial(Config.from_sources, config, os.environ, overrides)
     try:
@@ -69,6 +70,7 @@ serve = click.Command(
         ),
         click.Option(["--check"], is_flag=True, help="Validate the configuration and its files, and do not start."),
         *(_option(setting) for setting in Config.describe()),
+        *(click.Option([flag_of(key)], hidden=True) for key in REMOVED),  # Their error names the edit.
     ],
     help="""Run one node of a cluster.
 

@@ -1,1 +1,1 @@
-"""The gRPC server, and its standard services: health checks, load reports, reflection and channelz."""
+"""The gRPC server, and its standard services: health checks, load reports and reflection."""

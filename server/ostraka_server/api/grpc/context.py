@@ -1,4 +1,4 @@
-"""The context of an RPC, which is the seam between the services and both engines, and helpers that use it."""
+"""The context of an RPC, which is the seam between the services and the engine, and helpers that use it."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -16,7 +16,7 @@ type Metadata = Iterable[tuple[str, str | bytes]]
 
 
 class Context(Protocol):
-    """The part of `grpc.aio.ServicerContext` that services may use. The built-in engine implements only this part."""
+    """The part of `grpc.aio.ServicerContext` that services may use. The engine implements only this part."""
 
     def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]: ...
     def peer(self) -> str: ...
@@ -33,7 +33,7 @@ class Context(Protocol):
 
 
 class Metered(ABC):
-    """A context that knows how much of its output is unsent. Only the unary RPCs of grpcio do not have one."""
+    """A context that knows how much of its output is unsent. The context of every RPC on a port is one."""
 
     __slots__ = ()
 
@@ -47,7 +47,7 @@ class Metered(ABC):
 
 
 def backlog_of(context: Context) -> ResponseBacklog | None:
-    """Return the backlog of an RPC, unless its engine cannot measure it."""
+    """Return the backlog of an RPC, unless its context cannot measure it."""
     return context.backlog() if isinstance(context, Metered) else None
 
 

@@ -1,4 +1,4 @@
-"""The limits and timers of a gRPC port, which both engines enforce."""
+"""The limits and timers of a gRPC port."""
 
 from typing import NamedTuple
 

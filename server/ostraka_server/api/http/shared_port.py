@@ -1,4 +1,4 @@
-"""The HTTP server on a port of the built-in RPC engine, which accepts the connections and terminates TLS.
+"""The HTTP server on a port of the RPC engine, which accepts the connections and terminates TLS.
 
 The engine passes on each connection that is not HTTP/2, and each HTTP/2 stream that is not an RPC.
 """

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -37,14 +36,10 @@ async def watch(client: Http2Client) -> int:
     return stream
 
 
-@pytest.mark.parametrize(
-    ("engine", "separate", "expected"),
-    [("builtin", None, 2379), ("builtin", 2381, 2381), ("grpcio", None, None), ("grpcio", 2381, 2381)],
-)
-def test_a_node_advertises_a_port_that_serves_json(engine: str, separate: int | None, expected: int | None) -> None:
-    config: Any = SimpleNamespace(effective_rpc_engine=engine)
-    addresses = etcd_ports._addresses(config, Address("n1", 2379), separate and Address("n1", separate))
-    assert addresses == (Address("n1", 2379), expected and Address("n1", expected))
+@pytest.mark.parametrize(("separate", "expected"), [(None, 2379), (2381, 2381)])
+def test_a_node_advertises_a_port_that_serves_json(separate: int | None, expected: int) -> None:
+    addresses = etcd_ports._addresses(Address("n1", 2379), separate and Address("n1", separate))
+    assert addresses == (Address("n1", 2379), Address("n1", expected))
 
 
 # Detecting the protocol

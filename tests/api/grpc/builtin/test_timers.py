@@ -1,4 +1,4 @@
-"""The exact times at which the built-in engine pings, drains and closes a connection. grpcio has its own clock."""
+"""The exact times at which the built-in engine pings, drains and closes a connection."""
 
 from dataclasses import replace
 

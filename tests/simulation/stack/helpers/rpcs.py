@@ -18,7 +18,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from ostraka.errors import Status, to_wire
 from ostraka.v1.exchange_pb2 import Call, Command, Error, ExchangeRequest, Reply
-from ostraka_server.api.grpc.metered_stream import serve_metered
+from tests.rigs.metered_stream import serve_metered
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.streams import Aborted, Credentials, RpcContext, error_of
 

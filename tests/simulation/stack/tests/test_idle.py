@@ -22,7 +22,7 @@ pytestmark = pytest.mark.simulation
 
 NOT_IN_TABLES = {
     "A1 compares the counters of stored data with the disk.": ("machine.", "disk.log."),
-    "The simulator does not run this code. See test_conservation.py for the HTTP/2 engines.": (
+    "The simulator does not run this code. See test_conservation.py for the HTTP/2 code.": (
         "api.grpc.builtin.",
         "api.http2.",
         "_transport.http2.",

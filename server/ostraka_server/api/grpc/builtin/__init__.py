@@ -1,1 +1,1 @@
-"""The built-in RPC engine, which serves gRPC on the node's own event loop. See DESIGN.md."""
+"""The RPC engine, which serves gRPC on the node's own event loop. See DESIGN.md."""

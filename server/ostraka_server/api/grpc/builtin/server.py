@@ -64,7 +64,7 @@ class _CallDetails(NamedTuple):
 
 
 class BuiltinServer:
-    """A gRPC server on the running event loop. It implements `server.Server`."""
+    """A gRPC server on the running event loop."""
 
     def __init__(
         self,
@@ -117,6 +117,7 @@ class BuiltinServer:
         self._has_no_connections = asyncio.Event()
 
     def bind(self, address: Address, certificates: Certificates | None) -> int:
+        """Listen on an IP address, with TLS if `certificates` is given, and return the port. Raises OSError."""
         bound = listening.dual_stack_socket(address)
         if bound is None:
             family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
@@ -127,11 +128,13 @@ class BuiltinServer:
         return int(bound.getsockname()[1])
 
     async def start(self) -> None:
+        """Begin to serve the bound ports."""
         self._serves_operators = any(self._find_handler(method) for method in OPERATOR_METHODS)
         for listener in self._sockets:
             self._resume_accepting(listener)
 
     async def stop(self, grace: float | None) -> None:
+        """Stop listening, give the RPCs in flight `grace` seconds to finish, and cancel the rest."""
         while self._sockets:
             listener, _ = self._sockets.popitem()
             self.loop.remove_reader(listener)
@@ -151,6 +154,7 @@ class BuiltinServer:
             await within(self.clock, self.clock.now() + CLEANUP_S, asyncio.wait(self._tasks))
 
     def times_full(self) -> int:
+        """Return a number that grows whenever the server is at its limit of connections."""
         return self._quota.rejected
 
     def handler_of(self, path: bytes) -> Any:
@@ -267,6 +271,6 @@ class BuiltinServer:
 
 
 def _peer_name(host: str, port: int) -> str:
-    """Return a client's address as grpcio reports it."""
+    """Return a client's address in gRPC's notation, such as `ipv4:127.0.0.1:50000`."""
     host = host.removeprefix("::ffff:")  # This is how an IPv4 client of a wildcard address appears.
     return f"ipv6:{quote(f'[{host}]', ':')}:{port}" if ":" in host else f"ipv4:{host}:{port}"
