@@ -53,21 +53,22 @@ class Paxos:
         int,
         About(
             "Maximum number of log entries that a leader has proposed but that are not yet decided. Further writes "
-            "wait, and count as requests in flight."
+            "wait, and count as requests in flight.",
+            is_internal=True,
         ),
     ] = 64
-    window_bytes: Annotated[int, About("Maximum total size of the entries that are proposed but not yet decided.")] = (
-        8 * MiB
-    )
+    window_bytes: Annotated[
+        int, About("Maximum total size of the entries that are proposed but not yet decided.", is_internal=True)
+    ] = 8 * MiB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Log:
     """Segment size and retention of the acceptor log."""
 
-    segment_bytes: Annotated[int, About("Size of one log segment file. Segments are preallocated.", low=144 * KiB)] = (
-        64 * MiB
-    )
+    segment_bytes: Annotated[
+        int, About("Size of one log segment file. Segments are preallocated.", low=144 * KiB, is_internal=True)
+    ] = 64 * MiB
     retain_entries: Annotated[
         int,
         About(
@@ -92,14 +93,16 @@ class Store:
         int,
         About(
             "Interval at which applied entries are flushed to the store. A flush starts earlier if they use too "
-            "much memory."
+            "much memory.",
+            is_internal=True,
         ),
     ] = 10_000
     unflushed_entries_max: Annotated[
         int,
         About(
             "Maximum number of applied entries that are waiting to be flushed. At this limit a replica stops "
-            "applying, and a leader stops proposing, until the store catches up."
+            "applying, and a leader stops proposing, until the store catches up.",
+            is_internal=True,
         ),
     ] = 4096
     cache_bytes: Annotated[
@@ -237,6 +240,7 @@ class Placement:
             "A node that was unreachable receives new replicas only after it has been reachable again for this long.",
             low=0,
             high=WEEK_MS,
+            is_internal=True,
         ),
     ] = 30_000
     admit: Annotated[
@@ -258,6 +262,7 @@ class Placement:
             "the remaining nodes.",
             low=0,
             high=WEEK_MS,
+            is_internal=True,
         ),
     ] = 10_000
 
@@ -273,7 +278,10 @@ class Limits:
     )
     range_response_bytes_max: Annotated[
         int,
-        About("Maximum size of one page of a range or of a watch's events. Clients fetch the rest in further pages."),
+        About(
+            "Maximum size of one page of a range or of a watch's events. Clients fetch the rest in further pages.",
+            is_internal=True,
+        ),
     ] = 2 * MiB
     txn_operations_max: Annotated[
         int,
@@ -286,17 +294,19 @@ class Limits:
         int,
         About(
             "Maximum number of requests that a node processes concurrently. Further requests are rejected as "
-            "overloaded."
+            "overloaded.",
+            is_internal=True,
         ),
     ] = 8192
     calls_in_flight_bytes_max: Annotated[
-        int, About("Maximum total size of the requests that a node processes concurrently.")
+        int, About("Maximum total size of the requests that a node processes concurrently.", is_internal=True)
     ] = 64 * MiB
     wait_ms_max: Annotated[
         int,
         About(
             "Target for the queueing delay of running requests, apart from their time on the network. Further requests "
-            "wait for their turn."
+            "wait for their turn.",
+            is_internal=True,
         ),
     ] = 5
     read_point_wait_ms: Annotated[
@@ -304,18 +314,21 @@ class Limits:
         About(
             "How long a node that hears no leader waits before it rejects a request that the client can send to "
             "another node. It also limits the wait of a read that allows stale data. While the node hears the leader, "
-            "other reads wait for up to `paxos.election_timeout_ms`."
+            "other reads wait for up to `paxos.election_timeout_ms`.",
+            is_internal=True,
         ),
     ] = 500
     bite_rows: Annotated[
         int,
         About(
             "Number of rows that a range read or the replay of a watch examines before it yields to other requests. A "
-            "long value counts as several rows, and 16 keys that are only counted count as one."
+            "long value counts as several rows, and 16 keys that are only counted count as one.",
+            is_internal=True,
         ),
     ] = 500
     calls_per_stream_max: Annotated[
-        int, About("Maximum number of requests in flight on one Exchange stream, not counting watches.")
+        int,
+        About("Maximum number of requests in flight on one Exchange stream, not counting watches.", is_internal=True),
     ] = 4096
     watches_max: Annotated[
         int,
@@ -328,14 +341,16 @@ class Limits:
         int,
         About(
             "Maximum size of the responses that a client has not yet read from one Exchange stream. From half of "
-            "it, further requests are delayed. Above it, the stream is closed if the client has stopped reading."
+            "it, further requests are delayed. Above it, the stream is closed if the client has stopped reading.",
+            is_internal=True,
         ),
     ] = 32 * MiB
     unsent_bytes_max: Annotated[
         int,
         About(
             "Maximum size of the unread responses on all ports. Above it, large reads are delayed, and the largest "
-            "streams whose clients have stopped reading are closed."
+            "streams whose clients have stopped reading are closed.",
+            is_internal=True,
         ),
     ] = 128 * MiB
     memory_bytes: Annotated[
@@ -348,7 +363,12 @@ class Limits:
         ),
     ] = 0
     streams_max: Annotated[
-        int, About("Maximum number of open Exchange streams. With 0, it is twice the number of clients.", low=0)
+        int,
+        About(
+            "Maximum number of open Exchange streams. With 0, it is twice the number of clients.",
+            low=0,
+            is_internal=True,
+        ),
     ] = 0
     rpcs_max: Annotated[
         int,
@@ -357,6 +377,7 @@ class Limits:
             "separately from the requests. With 0, such a method may have two RPCs for each client, and the requests "
             "are limited to one for each client, but to at least 2,048 and at most 16,384.",
             low=0,
+            is_internal=True,
         ),
     ] = 0
     streams_per_connection_max: Annotated[
@@ -365,6 +386,7 @@ class Limits:
             "Maximum number of concurrent RPCs on one connection. Further RPCs wait in the client or are rejected. "
             "With 0, a connection may have about 1,024 requests, and its idle streams are not counted.",
             low=0,
+            is_internal=True,
         ),
     ] = 0
     connections_max: Annotated[
@@ -396,6 +418,7 @@ class Limits:
         About(
             "Close an Exchange stream that is still open this long after the client was asked to reconnect.",
             high=WEEK_MS,
+            is_internal=True,
         ),
     ] = 90_000
     queue_metrics_max: Annotated[

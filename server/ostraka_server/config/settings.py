@@ -84,6 +84,8 @@ class About:
     parse: Callable[[object], object] | None = None
     default: str = ""
     """Text to display instead of the default value, for example if the default is computed."""
+    is_internal: bool = False
+    """Whether the setting tunes the implementation. Only the manual lists it, and `ostraka serve --help` does not."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

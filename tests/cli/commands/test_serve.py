@@ -81,3 +81,11 @@ def test_an_invalid_setting_is_a_usage_error(ostraka: Runner, ran: list[Config])
 def test_every_setting_has_an_option() -> None:
     options = {option for parameter in serve.params for option in parameter.opts}
     assert options == {"--config", "--check", *map(flag_of, REMOVED), *(setting.flag for setting in Config.describe())}
+
+
+def test_an_internal_setting_works_but_is_not_in_the_help(ostraka: Runner, ran: list[Config]) -> None:
+    ostraka("serve", *ARGUMENTS, "--limits-bite-rows", "7")
+    assert ran[0].limits.bite_rows == 7
+    shown = ostraka("serve", "--help").out.decode()
+    assert "--limits-value-bytes-max" in shown
+    assert "--limits-bite-rows" not in shown and "--rpc-engine" not in shown

@@ -23,7 +23,8 @@ def _option(setting: Setting) -> click.Option:
     # Values are passed on as unparsed text, so that options, variables and the file are validated in one place.
     notes = f"[default: {setting.default_text}]" if not setting.required else "[required]"
     kind = "|".join(setting.choices) or setting.unit.upper() or "TEXT"
-    return click.Option([setting.flag], metavar=kind, help=f"{setting.about.meaning} {notes}")
+    about = setting.about
+    return click.Option([setting.flag], metavar=kind, help=f"{about.meaning} {notes}", hidden=about.is_internal)
 
 
 def _serve(config: Path | None, check: bool, **flags: str | None) -> int:
@@ -79,7 +80,7 @@ serve = click.Command(
     Each setting can be given as an option, as an environment variable, or in the configuration file. Options override
     variables, and variables override the file. A variable's name is OSTRAKA_ followed by the option's name, such as
     OSTRAKA_DATA_DIR. In the file, an option such as --paxos-heartbeat-ms is the key heartbeat_ms in the section
-    [paxos].
+    [paxos]. Settings that tune the implementation are not listed here: see `ostraka docs configuration`.
 
     With --check, the command validates the settings, the certificates, the data directory and the listen addresses, and
     exits. It changes nothing and opens no port, so the node may be running. Run it as the node's user. The exit code is
