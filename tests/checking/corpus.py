@@ -7,7 +7,6 @@ from functools import partial
 
 from ostraka.checking import Operation, check_linearizable
 from ostraka.checking.transactions import Order, Transaction, check_lists, check_registers
-from ostraka.checking.witness import Keyspace, check_witness
 from tests.checking import reference
 from tests.checking.histories import get, mutated, put, simulated
 from tests.checking.known_histories import BAD, GOOD
@@ -19,6 +18,7 @@ from tests.checking.witness import reference as witness_reference
 from tests.checking.witness.known_runs import BAD as BAD_RUNS
 from tests.checking.witness.known_runs import GOOD as GOOD_RUNS
 from tests.checking.witness.stores import Run, served, spoiled
+from tests.rigs.witness import Keyspace, check_witness
 
 
 @dataclass(frozen=True, slots=True)

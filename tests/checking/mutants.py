@@ -10,7 +10,7 @@ from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
 WGL = "ostraka.checking"
-WITNESS = "ostraka.checking.witness"
+WITNESS = "tests.rigs.witness"
 TRANSACTIONS = "ostraka.checking.transactions"
 
 

@@ -6,7 +6,7 @@ to be there: the methods of `ostraka.Client` are made from those of `ostraka.aio
 
 import ast
 import enum
-import importlib
+import importlib.util
 import inspect
 import itertools
 import sys
@@ -37,7 +37,6 @@ MODULES = (
     "ostraka.balancing",
     "ostraka.checking",
     "ostraka.checking.transactions",
-    "ostraka.checking.witness",
     "ostraka.election",
     "ostraka.errors",
     "ostraka.integrations.celery",
@@ -85,6 +84,8 @@ class _Sdk:
         self._paths: dict[int, str] = {}
         """By the identities of classes, functions and aliases of types: under which name they are described."""
         for module, wanted in names.items():
+            if importlib.util.find_spec(module) is None:
+                continue
             there = importlib.import_module(module)
             self._modules[module] = {name: getattr(there, name) for name in wanted if hasattr(there, name)}
             for name, value in self._modules[module].items():

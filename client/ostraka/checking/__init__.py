@@ -9,7 +9,6 @@ Record each operation with its result, and then check whether the history is lin
     result = check_linearizable(history.operations())
     assert result.ok, str(result)
 
-`ostraka.checking.witness` checks operations of any kind against the order in which the store applied them.
 `ostraka.checking.transactions` checks whether transactions are serializable.
 
 The package shares no logic with the SDK or the server. DESIGN.md describes the algorithms.

@@ -1,8 +1,8 @@
 """Small runs that the witness checker must accept, and others that it must reject."""
 
 from ostraka.checking import Outcome
-from ostraka.checking.witness import Answer, Changed, Decided, Get, Put, Request, Row
 from tests.checking.witness.stores import Run, Seen
+from tests.rigs.witness import Answer, Changed, Decided, Get, Put, Request, Row
 
 ONE, TWO, THREE = Put(b"k", b"1"), Put(b"k", b"2"), Put(b"k", b"3")
 FIRST, SECOND = Row(b"k", b"1", 2, 2, 1), Row(b"k", b"2", 2, 3, 2)

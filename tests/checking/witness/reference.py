@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from ostraka.checking import Outcome
-from ostraka.checking.witness import Keyspace
 from tests.checking.witness.stores import Run, Seen
+from tests.rigs.witness import Keyspace
 
 
 def is_explained(run: Run) -> bool:

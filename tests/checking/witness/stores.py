@@ -4,7 +4,7 @@ import random
 from dataclasses import dataclass, replace
 
 from ostraka.checking import Outcome
-from ostraka.checking.witness import (
+from tests.rigs.witness import (
     Answer,
     Changed,
     Count,

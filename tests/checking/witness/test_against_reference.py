@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from ostraka.checking.witness import Keyspace, check_witness
 from tests.checking.witness.reference import is_explained
 from tests.checking.witness.stores import Run, served, spoiled
+from tests.rigs.witness import Keyspace, check_witness
 
 
 def explained(run: Run) -> bool:

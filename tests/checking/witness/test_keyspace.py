@@ -4,7 +4,12 @@ import random
 
 import pytest
 
-from ostraka.checking.witness import (
+from ostraka_server.commands.results import DeleteResult, PutResult
+from ostraka_server.machine import Machine
+from tests.checking.witness.stores import requested
+from tests.machine.bases import apply, empty, ranged
+from tests.machine.commands import delete, entry, put
+from tests.rigs.witness import (
     Answer,
     Changed,
     Compare,
@@ -20,11 +25,6 @@ from ostraka.checking.witness import (
     Txn,
     just_after,
 )
-from ostraka_server.commands.results import DeleteResult, PutResult
-from ostraka_server.machine import Machine
-from tests.checking.witness.stores import requested
-from tests.machine.bases import apply, empty, ranged
-from tests.machine.commands import delete, entry, put
 
 
 def machine_applies(machine: Machine, request: Request) -> Answer:

@@ -3,7 +3,8 @@ import random
 import pytest
 
 from ostraka.checking import Kind, Outcome, check_linearizable
-from ostraka.checking.witness import (
+from tests.checking.witness.stores import Seen, served, spoiled
+from tests.rigs.witness import (
     Changed,
     Count,
     Delete,
@@ -15,7 +16,6 @@ from ostraka.checking.witness import (
     check_witness,
     single_key_operations,
 )
-from tests.checking.witness.stores import Seen, served, spoiled
 
 PUTS = [Seen(1, 0, 1, Outcome.OK, Put(key, b"1"), Changed(2 + at)) for at, key in enumerate([b"a", b"b", b"c"])]
 A, B = Row(b"a", b"1", 2, 2, 1), Row(b"b", b"1", 3, 3, 1)

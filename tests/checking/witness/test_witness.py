@@ -8,18 +8,6 @@ from typing import Any
 import pytest
 
 from ostraka.checking import Outcome
-from ostraka.checking.witness import (
-    Answer,
-    Changed,
-    Delete,
-    Keyspace,
-    Observations,
-    Put,
-    Request,
-    WitnessViolation,
-    check_witness,
-    just_after,
-)
 from tests.checking.witness.known_runs import (
     BAD,
     FIRST,
@@ -34,6 +22,18 @@ from tests.checking.witness.known_runs import (
     unknown,
 )
 from tests.checking.witness.stores import Run, Seen, served
+from tests.rigs.witness import (
+    Answer,
+    Changed,
+    Delete,
+    Keyspace,
+    Observations,
+    Put,
+    Request,
+    WitnessViolation,
+    check_witness,
+    just_after,
+)
 
 
 def violation(run: Run) -> WitnessViolation | None:

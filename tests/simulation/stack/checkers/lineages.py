@@ -6,7 +6,10 @@ A command that names keys of another shard has no effect, and its sequence numbe
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from ostraka.checking.witness import (
+from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.machine.entry import decode_entry
+from tests.rigs.witness import (
     Answer,
     Count,
     Delete,
@@ -19,9 +22,6 @@ from ostraka.checking.witness import (
     Txn,
     just_after,
 )
-from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.machine.entry import decode_entry
 from tests.simulation.stack.checkers.deduplication import Once
 from tests.simulation.stack.checkers.linearizability import Seen
 from tests.simulation.stack.checkers.observer import Watch

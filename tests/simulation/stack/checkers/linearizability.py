@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from ostraka.checking import Outcome, Verdict, check_linearizable
-from ostraka.checking.witness import (
+from tests.rigs.witness import (
     Answer,
     Decided,
     Keyspace,

@@ -3,7 +3,7 @@
 import pytest
 
 from ostraka.checking import Outcome
-from ostraka.checking.witness import Changed, Get, Put, Row
+from tests.rigs.witness import Changed, Get, Put, Row
 from tests.simulation.stack.checkers import linearizability
 from tests.simulation.stack.checkers.linearizability import Seen
 from tests.simulation.violation import Violation

@@ -6,8 +6,8 @@ import pytest
 
 from ostraka import txn as sdk
 from ostraka.checking import Outcome
-from ostraka.checking.witness import Answer, Changed, Done, Get, Put, Row, Txn
 from ostraka.v1.exchange_pb2 import Command
+from tests.rigs.witness import Answer, Changed, Done, Get, Put, Row, Txn
 from tests.simulation.stack.checkers.linearizability import Seen
 from tests.simulation.stack.workloads import transactions, translation
 from tests.simulation.stack.workloads.transactions import REGISTERS, Transactions

@@ -6,7 +6,11 @@ from functools import partial
 from random import Random
 
 from ostraka.checking import Outcome
-from ostraka.checking.witness import (
+from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown
+from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.machine.entry import decode_entry
+from tests.rigs.witness import (
     Answer,
     Changed,
     Count,
@@ -19,10 +23,6 @@ from ostraka.checking.witness import (
     Request,
     Txn,
 )
-from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown
-from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.machine.entry import decode_entry
 from tests.simulation.faults import Fault
 from tests.simulation.stack.checkers import linearizability
 from tests.simulation.stack.checkers.deadlines import ends_the_run, prompt

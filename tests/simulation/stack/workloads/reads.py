@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
 
-from ostraka.checking.witness import Answer, Get, Keyspace, Range, Request
 from ostraka.errors import Compacted, FutureRevision, OstrakaError
+from tests.rigs.witness import Answer, Get, Keyspace, Range, Request
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient
 from tests.simulation.stack.workloads.translation import row_of
 from tests.simulation.violation import Violation

@@ -7,8 +7,8 @@ read at a position must return the same rows, regardless of later splits.
 from random import Random
 
 from ostraka._protocol.position import Position
-from ostraka.checking.witness import Answer, Delete, Get, Put, Range, Request, Txn
 from ostraka.errors import OstrakaError
+from tests.rigs.witness import Answer, Delete, Get, Put, Range, Request, Txn
 from tests.simulation.stack.checkers import linearizability
 from tests.simulation.stack.checkers.lineages import Lineages, seen_of
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient

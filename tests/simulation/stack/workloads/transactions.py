@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from random import Random
 
 from ostraka.checking.transactions import ReadValue, Step, Transaction, Write, check_registers
-from ostraka.checking.witness import Answer, Changed, Compare, Count, Delete, Done, Get, Put, Range, Row, Txn
-from ostraka.checking.witness._requests import Field
+from tests.rigs.witness import Answer, Changed, Compare, Count, Delete, Done, Get, Put, Range, Row, Txn
+from tests.rigs.witness._requests import Field
 from tests.simulation.stack.checkers.linearizability import Seen
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads import translation

@@ -6,7 +6,9 @@ from typing import Any, Final, cast
 
 from ostraka import txn as sdk
 from ostraka._protocol.values import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
-from ostraka.checking.witness import (
+from ostraka.v1 import kv_pb2
+from ostraka.v1.exchange_pb2 import Command
+from tests.rigs.witness import (
     Answer,
     Changed,
     Compare,
@@ -21,8 +23,6 @@ from ostraka.checking.witness import (
     Txn,
     just_after,
 )
-from ostraka.v1 import kv_pb2
-from ostraka.v1.exchange_pb2 import Command
 
 Part = Get | Range | Count | Put | Delete
 

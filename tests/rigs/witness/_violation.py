@@ -3,16 +3,14 @@
 from dataclasses import dataclass
 from typing import Any
 
-from ostraka._util.public import public
 from ostraka.checking._calls import Outcome
 from ostraka.checking._picture import picture
-from ostraka.checking.witness._observation import Observation
+from tests.rigs.witness._observation import Observation
 
 TEXT_CHARACTERS = 90
 """The length at which a request or result is truncated in the text of a `WitnessViolation`."""
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class WitnessViolation:
     """A recorded client call, `culprit`, that contradicts the order in which the store applied its writes.
@@ -25,7 +23,7 @@ class WitnessViolation:
     involved: tuple[Observation[Any, Any], ...]
     """The offending call and the other calls that `reason` refers to, in the order in which they started."""
     rule: int
-    """The number of the violated rule, as listed in `ostraka.checking.witness._check`."""
+    """The number of the violated rule, as listed in `tests.rigs.witness._check`."""
 
     def __str__(self) -> str:
         rows = picture(((describe(call), call) for call in self.involved), self.culprit)

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from ostraka.checking._calls import Outcome
 from ostraka.checking._history import Kind, Operation
-from ostraka.checking.witness._observation import Observation
-from ostraka.checking.witness._requests import (
+from tests.rigs.witness._observation import Observation
+from tests.rigs.witness._requests import (
     Answer,
     Changed,
     Count,

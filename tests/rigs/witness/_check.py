@@ -25,11 +25,10 @@ The test that supplies the order has these duties:
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from ostraka._util.public import public
 from ostraka.checking._calls import Outcome
-from ostraka.checking.witness._model import Model
-from ostraka.checking.witness._observation import Observation
-from ostraka.checking.witness._violation import WitnessViolation, brief
+from tests.rigs.witness._model import Model
+from tests.rigs.witness._observation import Observation
+from tests.rigs.witness._violation import WitnessViolation, brief
 
 # The numbers of the rules above, which `WitnessViolation.rule` reports.
 _APPLIED_AS_REQUESTED = 1
@@ -38,7 +37,6 @@ _REAL_TIME_ORDER = 3
 _CURRENT_READ = 4
 
 
-@public("ostraka.checking.witness")
 class Decided[Request](NamedTuple):
     """One entry in the sequence of write commands that the store applied, which is the input of `check_witness`.
 

@@ -3,11 +3,9 @@
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from ostraka._util.public import public
 from ostraka.checking._calls import OpenCall, Outcome, Recorded, Stamps
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class Observation[Request, Answer](Recorded):
     """One recorded client call, with its request and result, as input for `check_witness`.
@@ -26,7 +24,6 @@ class Observation[Request, Answer](Recorded):
     """For a read, the number of writes that the serving replica had applied, or None if that is unknown."""
 
 
-@public("ostraka.checking.witness")
 class OpenObservation[Request, Answer](OpenCall[Observation[Request, Answer]]):
     """Records one client call. Use it in a `with` block that ends by calling `ok`, `failed` or `unknown`."""
 
@@ -43,7 +40,6 @@ class OpenObservation[Request, Answer](OpenCall[Observation[Request, Answer]]):
         self._report(replace(self._record, returned=self._now(), outcome=Outcome.OK, answer=answer, at=at))
 
 
-@public("ostraka.checking.witness")
 class Observations[Request, Answer]:
     """Records client calls and their results, as input for `check_witness`.
 

@@ -7,8 +7,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from ostraka._util.public import public
-from ostraka.checking.witness._requests import (
+from tests.rigs.witness._requests import (
     Answer,
     Changed,
     Compare,
@@ -37,7 +36,6 @@ class _KeyChange(NamedTuple):
     """The key's row from that state on, or None if the key was deleted."""
 
 
-@public("ostraka.checking.witness")
 class Keyspace:
     """An in-memory reference model of one shard, through which `check_witness` replays the applied writes.
 

@@ -2,10 +2,7 @@
 
 from typing import Protocol
 
-from ostraka._util.public import public
 
-
-@public("ostraka.checking.witness")
 class Model[Request, Answer](Protocol):
     """A sequential model of a store that keeps all past states. State i is the state after i commands."""
 

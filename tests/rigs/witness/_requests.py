@@ -3,14 +3,12 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from ostraka._util.public import public
 from ostraka.checking._text import encoded
 
 type Field = Literal["value", "version", "create_revision", "mod_revision"]
 type Operator = Literal["==", "!=", ">", "<"]
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class Get:
     """A request to read `key`. The result is a `Row` with the value and revisions, or None if the key is absent."""
@@ -18,7 +16,6 @@ class Get:
     key: bytes
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class Range:
     """Reads the keys in [start, end). The result is a tuple of at most `limit` rows, in key order.
@@ -34,7 +31,6 @@ class Range:
     """Whether the rows are returned with empty values."""
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class Count:
     """Counts the keys in [start, end). The result is an int. An `end` of None means that the range is unbounded."""
@@ -43,7 +39,6 @@ class Count:
     end: bytes | None
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class Put:
     """A request to set `key` to `value`. The result is a `Changed`, which holds the new revision."""
@@ -54,7 +49,6 @@ class Put:
     """Whether the put's result includes the key's previous value and revisions."""
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class Delete:
     """Deletes the keys in [start, end). The result is the number of deleted keys.
@@ -66,7 +60,6 @@ class Delete:
     end: bytes | None
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class Row:
     """An existing key with its value, the revisions of its first and latest put, and its number of puts."""
@@ -78,7 +71,6 @@ class Row:
     version: int
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class Changed:
     """The result of a `Put`: the revision that it created and, if requested, the key's previous value and revisions."""
@@ -87,7 +79,6 @@ class Changed:
     prev: Row | None = None
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class Compare:
     """A transaction's condition, which holds if `field` of `key` compares with `operand` as `operator` says.
@@ -101,7 +92,6 @@ class Compare:
     operand: bytes | int
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class Txn:
     """A transaction request, which executes `then` if all `compares` hold, and `otherwise` if not.
@@ -116,7 +106,6 @@ class Txn:
     otherwise: tuple[Get | Range | Count | Put | Delete, ...] = ()
 
 
-@public("ostraka.checking.witness")
 @dataclass(frozen=True, slots=True)
 class Done:
     """The result of a `Txn`: whether all compares held, and the results of the branch that was executed."""

@@ -1,6 +1,8 @@
 """Checks a history against the order in which the store applied its commands.
 
 That order is the witness: replaying it through a model must explain every result that the callers observed.
+The check covers all keys together and always reaches a verdict, but it trusts that the order is the store's. Also run
+`check_linearizable` on a sample, using `single_key_operations`.
 
     seen: Observations[Request, Answer] = Observations(clock.now)
     with seen.begin(process, Put(key, value)) as call:
@@ -10,11 +12,11 @@ That order is the witness: replaying it through a model must explain every resul
     assert violation is None, str(violation)
 """
 
-from ostraka.checking.witness._check import Decided, check_witness
-from ostraka.checking.witness._keyspace import Keyspace
-from ostraka.checking.witness._model import Model
-from ostraka.checking.witness._observation import Observation, Observations, OpenObservation
-from ostraka.checking.witness._requests import (
+from tests.rigs.witness._check import Decided, check_witness
+from tests.rigs.witness._keyspace import Keyspace
+from tests.rigs.witness._model import Model
+from tests.rigs.witness._observation import Observation, Observations, OpenObservation
+from tests.rigs.witness._requests import (
     Answer,
     Changed,
     Compare,
@@ -29,8 +31,8 @@ from ostraka.checking.witness._requests import (
     Txn,
     just_after,
 )
-from ostraka.checking.witness._single_keys import single_key_operations
-from ostraka.checking.witness._violation import WitnessViolation
+from tests.rigs.witness._single_keys import single_key_operations
+from tests.rigs.witness._violation import WitnessViolation
 
 __all__ = [
     "Answer",
