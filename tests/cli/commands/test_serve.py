@@ -1,8 +1,5 @@
 """`ostraka serve` builds the node's configuration from options, environment variables and a file."""
 
-import sys
-from types import ModuleType
-
 import pytest
 
 from ostraka._cli.commands.serve import serve
@@ -23,9 +20,7 @@ def ran(monkeypatch: pytest.MonkeyPatch) -> list[Config]:
         ran.append(config)
         return 4
 
-    node = ModuleType("ostraka_server.__main__")
-    node.run = run  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "ostraka_server.__main__", node)
+    monkeypatch.setattr("ostraka._cli.commands.serve.run", run)
     return ran
 
 
