@@ -399,8 +399,8 @@ def test_an_unsuitable_backup_changes_nothing(file: Path, tmp_path: Path) -> Non
             with pytest.raises(error, match=message):
                 await restore_into(cluster, path)
             assert (await cluster.client().delete("k")).revision == 1
-        restored = await restore_into(cluster, stale, allow_stale=True, split=False, min_revision=1 << 40)
-        assert (restored.shards, restored.revision) == (1, 1 << 40)
+        restored = await restore_into(cluster, stale, allow_stale=True, split=False, min_revision=1 << 50)
+        assert (restored.shards, restored.revision) == (1, 1 << 50)
         await check_restored(cluster)
 
     run(scenario, size=1)
@@ -500,8 +500,8 @@ def test_job_ids_and_recipe_tokens_exceed_those_of_the_source_and_of_an_earlier_
         await use(cluster.client(), *latest, *latest)
 
     recovery.run(use_source) if is_recovered else run(use_source, size=1)
-    run(partial(use_restored, hours=1), size=1)
-    run(partial(use_restored, hours=2), size=1)
+    for hours in (1, 2, 30 * 24, 30 * 24 + 1):
+        run(partial(use_restored, hours=hours), size=1)
 
 
 @pytest.mark.deep

@@ -1,7 +1,8 @@
 """Computes the revision and the fencing token at which a restored cluster starts. This module does no I/O.
 
 The source may have continued after the backup. Both numbers are therefore upper bounds on what it can have reached by
-now, and both grow with the clock faster than a cluster uses them.
+now, and both grow with the clock faster than a cluster uses them. They also exceed a number that depends on the clock
+alone, so that a restore starts above an earlier one even if it uses a newer backup.
 """
 
 from collections.abc import Iterable
@@ -11,8 +12,6 @@ from ostraka.backup.model import Cut
 
 REVISIONS_PER_MS: Final = 200
 """More revisions than a shard can create in a millisecond."""
-REVISION_JUMP_MAX: Final = 1 << 38
-"""The most revisions that a restore skips because of the backup's age."""
 RECOVERY_MARGIN: Final = 1 << 36
 """Covers 16 forced recoveries of the source after the backup, each of which skips 2^32 revisions."""
 CLOCK_TOLERANCE_MS: Final = 60_000
@@ -21,7 +20,7 @@ CLOCK_TOLERANCE_MS: Final = 60_000
 _MICROSECONDS_PER_MS: Final = 1000
 _GENERATION_SHIFT: Final = 44
 TOKEN_EPOCH_MS: Final = 1_767_225_600_000
-"""The start of 2026, from which a new cluster counts its tokens in microseconds."""
+"""The start of 2026, from which a new cluster counts its tokens, and a restored one also its revisions."""
 
 
 class Start(NamedTuple):
@@ -40,9 +39,11 @@ def start_after(cuts: Iterable[Cut], now_ms: int, min_revision: int = 0) -> Star
     token_floor = _token_floor(newest_first, now_ms, latest_age_ms, min_revision)
 
     highest_revision = max((cut.highest_revision for cut in newest_first), default=0)
-    jump = min(REVISIONS_PER_MS * latest_age_ms, REVISION_JUMP_MAX) + RECOVERY_MARGIN
+    reached_revision = max(
+        highest_revision + REVISIONS_PER_MS * latest_age_ms, REVISIONS_PER_MS * (now_ms - TOKEN_EPOCH_MS)
+    )
     # A watch can start one revision before the first. Adding 2 puts that revision beyond the source's revisions too.
-    return Start(max(highest_revision + jump + 2, min_revision), token_floor)
+    return Start(max(reached_revision + RECOVERY_MARGIN + 2, min_revision), token_floor)
 
 
 def _token_floor(newest_first: Iterable[Cut], now_ms: int, latest_age_ms: int, min_revision: int) -> int:
