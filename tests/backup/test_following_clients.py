@@ -1,13 +1,15 @@
 """A running client follows a finished restore of its own cluster, and no other cluster. These are whole nodes."""
 
 from pathlib import Path
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
+from ostraka._transport.identity import OneCluster
 from ostraka.errors import ConnectionLost, RestoreIncomplete
 from ostraka_server.config import Member
 from tests.simulation.stack.checkers.observer import Watch
-from tests.simulation.stack.helpers.backups import ROWS, before_each_step, restore_into, write_backup
+from tests.simulation.stack.helpers.backups import ROWS, before_each_step, create, restore_into, write_backup
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 
 pytestmark = [pytest.mark.simulation, pytest.mark.deep]
@@ -61,12 +63,39 @@ def test_a_client_follows_a_restore_of_its_cluster_once_it_has_finished(tmp_path
     run(scenario, size=1)
 
 
-def test_a_client_does_not_follow_a_restore_of_another_cluster(tmp_path: Path) -> None:
+@pytest.mark.parametrize("second", ["the same file", "a backup of the restored cluster"])
+def test_clients_of_every_age_follow_a_repeated_restore(tmp_path: Path, second: str) -> None:
     async def scenario(cluster: Cluster) -> None:
+        oldest = cluster.client()
+        file = backup_of((await oldest.members()).header.cluster, tmp_path)
+
+        # The oldest client cannot reach the first restored cluster, and the newer one knows no other.
+        with patch.object(OneCluster, "follow", AsyncMock(return_value=False)):
+            await form_again(cluster)
+            await restore_into(cluster, file)
+            newer = cluster.client()
+            assert (await newer.get(KEY)).value == VALUE
+            if second != "the same file":
+                await create(newer, file := tmp_path / "second.db")
+            await form_again(cluster)
+
+        await expect_no_contact(newer)
+        await restore_into(cluster, file)
+        for client in (oldest, newer):
+            assert (await client.get(KEY, timeout=15)).value == VALUE
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize("is_restored", [False, True], ids=["formed", "restored"])
+def test_a_client_does_not_follow_a_restore_of_another_cluster(tmp_path: Path, is_restored: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        if is_restored:
+            await restore_into(cluster, backup_of(1, tmp_path))
         client = cluster.client()
-        own_id = (await client.members()).header.cluster
+        await client.get(KEY)
         await form_again(cluster)
-        await restore_into(cluster, backup_of(own_id ^ 1, tmp_path))
+        await restore_into(cluster, backup_of(2, tmp_path))
         await expect_no_contact(client)
 
     run(scenario, size=1)

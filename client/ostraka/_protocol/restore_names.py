@@ -1,7 +1,13 @@
-"""The name under which the shards record a restore. It identifies the origin of the data."""
+"""The names under which a cluster records a restore. They identify the clusters from which its data has come."""
 
 import re
 from typing import Final
+
+ORIGIN_KEY: Final = b"settings/origin"
+"""The setting of a restored cluster that has its *origin*, as 8 big-endian bytes.
+
+The origin is the id of the first cluster in a series of restores. Backups copy the setting, so all later ones keep it.
+"""
 
 _SOURCE: Final = re.compile(r"cut .* of cluster ([0-9a-f]{16})")
 

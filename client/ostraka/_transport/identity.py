@@ -7,7 +7,8 @@ are reused. Nodes put their cluster's id into each response header, so the clien
    opened, on the same channel. If another process took the address in between, the stream is already broken.
 2. The response to a unary call is discarded if it has another id. A caller that changes the cluster with a unary call
    must therefore make a harmless call first.
-3. The client moves only to a finished restore of a cluster that it has used, unless it has `follow_new_cluster`.
+3. The client moves only to a finished restore, unless it has `follow_new_cluster`. That restore must descend from a
+   cluster that the client has used, or from the origin of its current one, because an operator may repeat a restore.
    An empty cluster at the same addresses would report every key as missing.
 
 The check costs each new stream a round trip. A request carries no id, and the id in the response to a write
@@ -21,7 +22,7 @@ from google.protobuf.message import DecodeError
 from ostraka._transport import MEMBERS, SHARDS, Stream, Transport, TransportError
 from ostraka._transport.statuses import original_status
 from ostraka.errors import Status, to_wire
-from ostraka.v1.cluster_pb2 import MembersRequest, TransferLeaderResponse
+from ostraka.v1.cluster_pb2 import MembersRequest, ShardsRequest, ShardsResponse, TransferLeaderResponse
 
 IDENTIFY_TIMEOUT_S: Final = 3.0
 
@@ -54,6 +55,8 @@ class OneCluster:
         """The clusters that the client has used before. A restore may be repeated from one of their backups."""
         self.cluster = cluster
         """The expected cluster id. While it is 0, the first id that a node reports is adopted."""
+        self._origin = 0
+        """The first cluster in the series of restores that has led to the expected one, or 0 if none is known."""
 
     async def open(self, address: str) -> Stream:
         stream = await self._transport.open(address)
@@ -81,6 +84,8 @@ class OneCluster:
         self.cluster = self.cluster or found
         if found not in (0, self.cluster):
             raise OtherCluster(found, self.cluster)
+        if method == SHARDS.path:
+            self._origin = _origin_of(response) or self._origin
         return response
 
     async def close(self) -> None:
@@ -89,23 +94,34 @@ class OneCluster:
     def inherit(self, other: OneCluster) -> None:
         """Expect the same cluster as another transport of the same client."""
         self.cluster = other.cluster
+        self._origin = other._origin
         self._former = other._former
 
     async def follow(self, address: str, cluster: int, timeout: float) -> bool:
         """Expect the cluster at `address` from now on if it may replace the current one. Return whether it may."""
-        if not self._follows_any:
-            if cluster in self._former:  # It lacks the writes that the client has made since it has left.
+        try:
+            if not (self._follows_any or await self._is_successor(address, cluster, timeout)):
                 return False
-            try:
-                response = await MEMBERS.call(self._transport, address, MembersRequest(with_origin=True), timeout)
-            except TransportError:
-                return False
-            if response.header.cluster != cluster or response.restored_from not in {self.cluster, *self._former}:
-                return False
+        except TransportError:
+            return False
 
         self._former |= {self.cluster}
         self.cluster = cluster
         return True
+
+    async def _is_successor(self, address: str, cluster: int, timeout: float) -> bool:
+        """Return whether rule 3 lets the cluster at `address` replace the current one. Raises TransportError."""
+        if cluster in self._former:  # It lacks the writes that the client has made since it has left.
+            return False
+        members = await MEMBERS.call(self._transport, address, MembersRequest(with_origin=True), timeout)
+        if members.header.cluster != cluster or not members.restored_from:
+            return False
+
+        known = {self.cluster, self._origin, *self._former} - {0}
+        if members.restored_from in known:
+            return True
+        shards = await SHARDS.call(self._transport, address, ShardsRequest(), timeout)
+        return shards.header.cluster == cluster and shards.origin in known
 
     async def _identify(self, address: str) -> bool:
         """Verify that the node at `address` belongs to the expected cluster. Return False if a proxy prevents that.
@@ -126,6 +142,13 @@ class OneCluster:
                 failed.error.code = Status.UNAVAILABLE
             raise
         return True
+
+
+def _origin_of(shards: bytes) -> int:
+    try:
+        return ShardsResponse.FromString(shards).origin
+    except DecodeError:
+        return 0
 
 
 def _cluster_of(response: bytes) -> int:

@@ -56,9 +56,13 @@ async def _restored_from(rpc: AdminRpc[pb.MembersRequest]) -> int:
 
 
 def shards(rpc: AdminRpc[pb.ShardsRequest]) -> pb.ShardsResponse:
-    """List the shards with their replicas and leaders."""
+    """List the shards with their replicas and leaders, and report the cluster's origin."""
     rpc.check_formed()
-    return rpc.node.status.shards()
+    response = rpc.node.status.shards()
+    running = rpc.node.running()
+    if running is not None:
+        response.origin = running.backups.origin
+    return response
 
 
 async def nodes(rpc: AdminRpc[pb.NodesRequest]) -> pb.NodesResponse:

@@ -54,8 +54,17 @@ def test_options_and_standard_input(
         "shards": 2,
         "revision": 900,
         "resumed": False,
+        "credentials": {"tokens": 0, "certificates": 0, "passwords": 0},
     }
     assert restore.call_args.kwargs.items() >= {"min_revision": 77, "allow_stale": True, "split": False}.items()
+
+
+def test_restored_credentials_are_reported_with_their_time(ostraka: Runner, restore: AsyncMock, file: str) -> None:
+    credentials = library.Credentials(tokens=2, passwords=1)
+    restore.side_effect = lambda client, backup, cut, **options: library.Restored(cut, 2, 900, False, credentials)
+    outcome = ostraka("restore", file, "--cut", "1")
+    assert outcome.code == 0 and b"revoke them again" in outcome.err
+    assert b"3 credentials from 2026-03-01T12:00:00.000Z (2 tokens, 1 password)" in outcome.err
 
 
 def test_new_boundaries(ostraka: Runner, restore: AsyncMock, file: str) -> None:

@@ -8,10 +8,13 @@ from pathlib import Path
 import click
 
 from ostraka._cli.backup_input import backup_argument, cut_options, opened_backup, selected_cut
+from ostraka._cli.output.console import warn
 from ostraka._cli.output.phrases import counted
 from ostraka._cli.output.progress import progress
 from ostraka._cli.session import Session, pass_session
+from ostraka._util.unix_time import timestamp
 from ostraka.backup._restore_boundaries import SHARDS_MAX
+lazy from ostraka.backup.restore import Credentials
 lazy from ostraka.backup.restore import restore as restore_backup
 
 
@@ -100,6 +103,19 @@ def restore(
         "shards": restored.shards,
         "revision": restored.revision,
         "resumed": restored.resumed,
+        "credentials": restored.credentials._asdict(),
     }
     contents = f"{counted(selected.keys, 'key')} and {counted(selected.leases, 'lease')}"
     session.print(document, f"Restored {contents} from cut {selected.number} into {counted(restored.shards, 'shard')}.")
+    if any(restored.credentials):
+        warn(_describe_credentials(restored.credentials, selected.time_ms))
+
+
+def _describe_credentials(credentials: Credentials, time_ms: int) -> str:
+    counts = zip(credentials, ("token", "certificate name", "password"), strict=True)
+    kinds = ", ".join(counted(count, noun) for count, noun in counts if count)
+    return (
+        f"the restore has brought back {counted(sum(credentials), 'credential')} from {timestamp(time_ms)} ({kinds}). "
+        "Credentials and permissions that were revoked after that time are valid again: review `ostraka user list` "
+        "and `ostraka token list`, and revoke them again"
+    )
