@@ -125,7 +125,7 @@ _ADMIN_REQUESTS = (
     cluster.ReplaceNodeRequest, cluster.RemoveNodesRequest, cluster.DrainNodeRequest, cluster.MoveReplicaRequest,
     cluster.ConfigurePlacementRequest, recovery.RecoverRequest, recovery.InspectRequest, recovery.ReadLogRequest,
     check.CompareRangeRequest, restore.RestoreSettingsRequest, cluster.EnableEtcdRequest, cluster.InitRequest,
-    cluster.PreferLeadersRequest, check.ScrubReplicaRequest, cluster.FormRequest,
+    cluster.PreferLeadersRequest, check.ScrubReplicaRequest, cluster.FormRequest, restore.FormForRestoreRequest,
 )  # fmt: skip
 _BACKUP_REQUESTS = (
     check.HashRangeRequest, backup.DescribeClusterRequest, backup.RecordBackupRequest, backup.ReadReplicaRequest,

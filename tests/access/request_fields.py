@@ -153,7 +153,8 @@ _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "RestoreFinishRequest": "key run revision token_floor",
     "RestoreCancelRequest": "key run",
     "RestoreResetRequest": "key run backup previous_run",
-    "RestoreSettingsRequest": "run settings forwarded author",
+    "RestoreSettingsRequest": "run settings forwarded author keep_access_on",
+    "FormForRestoreRequest": "backup settings",
     "KeyValue": "key value create_revision mod_revision version lease",
     "FormRequest": "mode admin_token_hash",
     "StatusRequest": "samples",
@@ -187,7 +188,7 @@ _OSTRAKA_RESTRICTED: Mapping[str, str] = {
     "ReadReplicaStorageRequest.History": "run key end_revision",
     "ReadReplicaLeasesRequest": "shard after",
     "ChangePolicyRequest": "changes if_version forwarded author",
-    "ChangeAuthor": "token_hash certificate_names is_local_admin",
+    "ChangeAuthor": "token_hash certificate_names is_local_admin needs_token",
     "PolicyChange": "set_mode edit_user remove_user grant revoke remove_role add_token remove_token",
     "PolicyChange.EditUser": "name must_exist add_roles remove_roles add_certificates remove_certificates "
     "operations_per_s bytes_per_s streams watches must_be_new",

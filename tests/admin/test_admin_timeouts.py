@@ -67,8 +67,8 @@ PROMPT = {
 }
 """The RPCs that report what they find, however long their timeout is."""
 
-OTHERS = {"Form", "Init", "TransferLeader", "FinishUpgrade"}
-"""The RPCs that wait for other nodes. `Form` and `Init` do so only before the cluster is formed."""
+OTHERS = {"Form", "FormForRestore", "Init", "TransferLeader", "FinishUpgrade"}
+"""The RPCs that wait for other nodes. Those that form a cluster do so only before it is formed."""
 
 
 class Outcome(NamedTuple):

@@ -9,7 +9,7 @@ from ostraka._protocol.priorities import contains_urgent
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, READ, ChangePolicyRequest, ExplainRequest, ExplainResponse
 from ostraka.v1.common_pb2 import INVALID, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.access import editor
+from ostraka_server.access import restoring
 from ostraka_server.access.changes import ChangeError, Draft
 from ostraka_server.access.explain import explain
 from ostraka_server.access.freshness import Stamp
@@ -70,7 +70,8 @@ def decoders() -> list[Decoder]:
             [ExplainRequest(**each).SerializeToString() for each in EXPLAINED], (DecodeError,), ExplainRequest, share=4,
         ),
         Decoder(
-            "policy page in a backup", ("access.editor:_restore",), lambda data: _restore(base, rows | {first: data}),
+            "policy page in a backup", ("access.restoring:replace_policy",),
+            lambda data: _restore(base, rows | {first: data}),
             [page for page in base.encoded_pages.values() if page], (ChangeError,), PolicyPage, share=2,
         ),
         Decoder(
@@ -146,7 +147,7 @@ def _explain(policy: Policy, data: bytes) -> None:
 
 def _restore(base: StoredPolicy, rows: dict[bytes, bytes]) -> None:
     draft = Draft(base.policy, NOW_MS)
-    editor._restore(rows, draft)
+    restoring.replace_policy(rows, draft)
     assert _committed(base, draft).policy.mode == ACCESS_ON
 
 

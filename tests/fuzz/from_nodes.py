@@ -39,7 +39,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     detail = ErrorDetail(reason=NOT_LEADER, leader_node="n2", leader_address="n2:7401", retry_after_ms=5)
     responses, errors = traffic.samples("response"), (OstrakaError,)
     unary = ("ostraka._transport:Method.parse",)
-    routing = (*unary, "ostraka._transport.identity:_cluster_of")
+    routing = (*unary, "ostraka._transport.identity:_cluster_of", "ostraka._transport.identity:_origin_of")
     frames = tuple(f"ostraka._transport.http2:Http2.{name}" for name in ("_receive_frames", "_divide_into_messages"))
     as_json = ("ostraka._util.json_values:parse_json",)
     documents = [b'{"to": "ada", "tries": [1, 2.5, null]}', '\ufeff"é"'.encode()]

@@ -146,7 +146,7 @@ async def test_empty_nodes_say_why_they_wait(cluster: Cluster) -> None:
     assert readyz(one) == (
         "node a has no data, and has not found a running cluster to join (a:2: this is the node's own address; "
         "b:2: node b does not belong to a running cluster either): if it has had data, check its data directory and "
-        "its volume; to form a new, empty cluster, run `ostraka init`"
+        "its volume; to replace a lost cluster, run `ostraka restore`; to form a new, empty cluster, run `ostraka init`"
     )
 
 

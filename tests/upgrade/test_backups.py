@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from ostraka._protocol.restore_names import ORIGIN_KEY
 from ostraka.backup import _source as source
 from ostraka.backup._schema import FORMAT
 from ostraka.backup.reader import BackupReader
@@ -54,10 +55,11 @@ def test_a_stored_backup_can_be_restored(stored):
         client = cluster.client(timeout=20)
         with BackupReader(path) as backup:
             await restore(client, backup, backup.cut(1), wall=SimpleNamespace(unix_ms=lambda: backup.latest.time_ms))
+            origin = bytes.fromhex(backup.meta["cluster_id"])
         assert [(*kv, (await client.read(kv.key)).lease) async for kv in client.range()] == cuts[0]["rows"]
         assert await client.ttl("session") == pytest.approx(backups.HOUR_S, abs=60)
         assert {each.lease: each.owner for each in await client.leases()}[backups.SHARED_LEASE] == backups.OWNER
-        assert (await source.describe(client)).settings == backups.SETTINGS
+        assert (await source.describe(client)).settings == backups.SETTINGS | {ORIGIN_KEY: origin}
 
     run(scenario, size=1)
 

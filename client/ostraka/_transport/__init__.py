@@ -40,7 +40,7 @@ from ostraka.v1.cluster_pb2 import (
 from ostraka.v1.events_pb2 import EventsResponse
 from ostraka.v1.exchange_pb2 import Error
 from ostraka.v1.quota_pb2 import ListQuotasResponse, RemoveQuotaResponse, SetQuotaResponse
-from ostraka.v1.restore_pb2 import RestoreSettingsResponse
+from ostraka.v1.restore_pb2 import FormForRestoreResponse, RestoreSettingsResponse
 from ostraka.v1.top_pb2 import TopResponse
 
 DETAIL_KEY: Final = "ostraka-error-bin"
@@ -133,7 +133,8 @@ class Method[Response: Message]:
 
 INIT: Final = Method("/ostraka.v1.Cluster/Init", InitResponse)
 FORM: Final = Method("/ostraka.v1.Cluster/Form", InitResponse)
-FORMING: Final = frozenset((INIT.path, FORM.path))
+FORM_FOR_RESTORE: Final = Method("/ostraka.v1.Restore/FormForRestore", FormForRestoreResponse)
+FORMING: Final = frozenset((INIT.path, FORM.path, FORM_FOR_RESTORE.path))
 """The paths of the RPCs that form a cluster, which a node therefore serves before it has one."""
 STATUS: Final = Method("/ostraka.v1.Cluster/Status", StatusResponse)
 MEMBERS: Final = Method("/ostraka.v1.Cluster/Members", MembersResponse)

@@ -458,9 +458,12 @@ class ChangeAuthor(_message.Message):
     TOKEN_HASH_FIELD_NUMBER: _builtins.int
     CERTIFICATE_NAMES_FIELD_NUMBER: _builtins.int
     IS_LOCAL_ADMIN_FIELD_NUMBER: _builtins.int
+    NEEDS_TOKEN_FIELD_NUMBER: _builtins.int
     token_hash: _builtins.bytes
     is_local_admin: _builtins.bool
     """True if the token is the one in the called node's `access.admin_token_file`."""
+    needs_token: _builtins.bool
+    """True if the called node would reject the caller in every mode unless it has a token that the node knows."""
     @_builtins.property
     def certificate_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -469,10 +472,11 @@ class ChangeAuthor(_message.Message):
         token_hash: _builtins.bytes = ...,
         certificate_names: _abc.Iterable[_builtins.str] | None = ...,
         is_local_admin: _builtins.bool = ...,
+        needs_token: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_names", b"certificate_names", "is_local_admin", b"is_local_admin", "token_hash", b"token_hash"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_names", b"certificate_names", "is_local_admin", b"is_local_admin", "needs_token", b"needs_token", "token_hash", b"token_hash"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,6 +20,56 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class FormForRestoreRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    backup: _builtins.str
+    """As in RestoreBeginRequest."""
+    @_builtins.property
+    def settings(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.KeyValue]:
+        """As in RestoreSettingsRequest."""
+
+    def __init__(
+        self,
+        *,
+        backup: _builtins.str = ...,
+        settings: _abc.Iterable[_common_pb2.KeyValue] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "settings", b"settings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FormForRestoreRequest: _TypeAlias = FormForRestoreRequest  # noqa: Y015
+
+@_typing.final
+class FormForRestoreResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    changed: _builtins.bool
+    """False if the cluster was formed otherwise, or already had the settings."""
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        changed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FormForRestoreResponse: _TypeAlias = FormForRestoreResponse  # noqa: Y015
+
+@_typing.final
 class RestoreSettingsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -27,10 +77,13 @@ class RestoreSettingsRequest(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
     AUTHOR_FIELD_NUMBER: _builtins.int
+    KEEP_ACCESS_ON_FIELD_NUMBER: _builtins.int
     run: _builtins.int
     """The id of the restore, as in RestoreBeginRequest."""
     forwarded: _builtins.bool
     """Internal to the cluster. Set by a node that forwards the request."""
+    keep_access_on: _builtins.bool
+    """Without this, the RPC fails with CHANGE_REJECTED if Cluster.Form has chosen ACCESS_ON, and the backup has another mode."""
     @_builtins.property
     def settings(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.KeyValue]:
         """The keys and values from Backup.Describe. Every key starts with "settings/"."""
@@ -46,10 +99,11 @@ class RestoreSettingsRequest(_message.Message):
         settings: _abc.Iterable[_common_pb2.KeyValue] | None = ...,
         forwarded: _builtins.bool = ...,
         author: _common_pb2.ChangeAuthor | None = ...,
+        keep_access_on: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "forwarded", b"forwarded", "run", b"run", "settings", b"settings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "forwarded", b"forwarded", "keep_access_on", b"keep_access_on", "run", b"run", "settings", b"settings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

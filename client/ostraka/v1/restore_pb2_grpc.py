@@ -31,7 +31,7 @@ if _version_not_supported:
 
 
 class RestoreStub:
-    """The step of `ostraka restore` that precedes the import.
+    """The steps of `ostraka restore` that precede the import.
     """
 
     def __init__(self, channel):
@@ -40,6 +40,11 @@ class RestoreStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.FormForRestore = channel.unary_unary(
+                '/ostraka.v1.Restore/FormForRestore',
+                request_serializer=ostraka_dot_v1_dot_restore__pb2.FormForRestoreRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_restore__pb2.FormForRestoreResponse.FromString,
+                _registered_method=True)
         self.WriteSettings = channel.unary_unary(
                 '/ostraka.v1.Restore/WriteSettings',
                 request_serializer=ostraka_dot_v1_dot_restore__pb2.RestoreSettingsRequest.SerializeToString,
@@ -48,8 +53,19 @@ class RestoreStub:
 
 
 class RestoreServicer:
-    """The step of `ostraka restore` that precedes the import.
+    """The steps of `ostraka restore` that precede the import.
     """
+
+    def FormForRestore(self, request, context):
+        """Forms a cluster like Cluster.Form, closes its shards, and stores a backup's settings, in the backup's access mode.
+        The cluster serves no client before that. The `run` of its restore is the cluster's id. If the RPC fails, repeat it.
+
+        It changes nothing in a cluster that was formed otherwise. It fails with CHANGE_REJECTED, before it forms a
+        cluster, if the backup's policy would lock out its caller.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def WriteSettings(self, request, context):
         """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect.
@@ -64,6 +80,11 @@ class RestoreServicer:
 
 def add_RestoreServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'FormForRestore': grpc.unary_unary_rpc_method_handler(
+                    servicer.FormForRestore,
+                    request_deserializer=ostraka_dot_v1_dot_restore__pb2.FormForRestoreRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_restore__pb2.FormForRestoreResponse.SerializeToString,
+            ),
             'WriteSettings': grpc.unary_unary_rpc_method_handler(
                     servicer.WriteSettings,
                     request_deserializer=ostraka_dot_v1_dot_restore__pb2.RestoreSettingsRequest.FromString,
@@ -78,8 +99,35 @@ def add_RestoreServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Restore:
-    """The step of `ostraka restore` that precedes the import.
+    """The steps of `ostraka restore` that precede the import.
     """
+
+    @staticmethod
+    def FormForRestore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Restore/FormForRestore',
+            ostraka_dot_v1_dot_restore__pb2.FormForRestoreRequest.SerializeToString,
+            ostraka_dot_v1_dot_restore__pb2.FormForRestoreResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def WriteSettings(request,

@@ -27,12 +27,19 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class RestoreStub:
-    """The step of `ostraka restore` that precedes the import."""
+    """The steps of `ostraka restore` that precede the import."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RestoreAsyncStub: ...
+    FormForRestore: _grpc.UnaryUnaryMultiCallable[_restore_pb2.FormForRestoreRequest, _restore_pb2.FormForRestoreResponse]
+    """Forms a cluster like Cluster.Form, closes its shards, and stores a backup's settings, in the backup's access mode.
+    The cluster serves no client before that. The `run` of its restore is the cluster's id. If the RPC fails, repeat it.
+
+    It changes nothing in a cluster that was formed otherwise. It fails with CHANGE_REJECTED, before it forms a
+    cluster, if the backup's policy would lock out its caller.
+    """
     WriteSettings: _grpc.UnaryUnaryMultiCallable[_restore_pb2.RestoreSettingsRequest, _restore_pb2.RestoreSettingsResponse]
     """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect.
 
@@ -42,9 +49,16 @@ class RestoreStub:
 
 @_typing.type_check_only
 class RestoreAsyncStub(RestoreStub):
-    """The step of `ostraka restore` that precedes the import."""
+    """The steps of `ostraka restore` that precede the import."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
+    FormForRestore: _aio.UnaryUnaryMultiCallable[_restore_pb2.FormForRestoreRequest, _restore_pb2.FormForRestoreResponse]  # type: ignore[assignment]
+    """Forms a cluster like Cluster.Form, closes its shards, and stores a backup's settings, in the backup's access mode.
+    The cluster serves no client before that. The `run` of its restore is the cluster's id. If the RPC fails, repeat it.
+
+    It changes nothing in a cluster that was formed otherwise. It fails with CHANGE_REJECTED, before it forms a
+    cluster, if the backup's policy would lock out its caller.
+    """
     WriteSettings: _aio.UnaryUnaryMultiCallable[_restore_pb2.RestoreSettingsRequest, _restore_pb2.RestoreSettingsResponse]  # type: ignore[assignment]
     """Stores the cluster settings of a backup atomically. A repeated request with the same `run` has no effect.
 
@@ -53,7 +67,20 @@ class RestoreAsyncStub(RestoreStub):
     """
 
 class RestoreServicer(metaclass=_abc_1.ABCMeta):
-    """The step of `ostraka restore` that precedes the import."""
+    """The steps of `ostraka restore` that precede the import."""
+
+    @_abc_1.abstractmethod
+    def FormForRestore(
+        self,
+        request: _restore_pb2.FormForRestoreRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_restore_pb2.FormForRestoreResponse, _abc.Awaitable[_restore_pb2.FormForRestoreResponse]]:
+        """Forms a cluster like Cluster.Form, closes its shards, and stores a backup's settings, in the backup's access mode.
+        The cluster serves no client before that. The `run` of its restore is the cluster's id. If the RPC fails, repeat it.
+
+        It changes nothing in a cluster that was formed otherwise. It fails with CHANGE_REJECTED, before it forms a
+        cluster, if the backup's policy would lock out its caller.
+        """
 
     @_abc_1.abstractmethod
     def WriteSettings(

@@ -7,18 +7,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from google.protobuf.message import DecodeError
-
 from ostraka._protocol.tokens import ID_BYTES
 from ostraka._util.clock import Clock, WallClock
 from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka.v1.common_pb2 import ChangeAuthor, KeyValue
-from ostraka_server.access import etcd_accounts
+from ostraka_server.access import etcd_accounts, restoring
 from ostraka_server.access.changes import ChangeError, Draft, rejected
 from ostraka_server.access.lifetimes import Lifetimes
-from ostraka_server.access.lockout import check_lockout, has_usable_admin, is_admin
-from ostraka_server.access.pages import HEAD_KEY, PAGES, POLICY_BYTES_MAX, PREFIX, StoredPolicy, page_key
+from ostraka_server.access.lockout import check_lockout, has_usable_admin
+from ostraka_server.access.pages import HEAD_KEY, PAGES, POLICY_BYTES_MAX, StoredPolicy, page_key
 from ostraka_server.access.policy import Policy
 from ostraka_server.access.source import CHECK_INTERVAL_S, Confirmations, PolicySource
 from ostraka_server.calls.conditions import Condition
@@ -27,7 +25,7 @@ from ostraka_server.config import Config
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.logging_setup import fields
-from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse, PolicyHead, PolicyPage
+from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse, PolicyHead
 
 RUN_PREFIX: Final = b"restored settings/"
 """The prefix of the key in the system group that marks a restore's settings as written. The restore's id follows it."""
@@ -45,9 +43,6 @@ CHARTER_POLL_S: Final = 0.05
 
 ETCD_BYTES_MAX: Final = POLICY_BYTES_MAX * 7 // 8
 """The size up to which etcd's API may grow the policy. The rest lets admins create tokens in any case."""
-
-
-_MALFORMED_BACKUP: Final = "the access policy in the backup is incomplete or malformed: use another backup"
 
 type Edit = Callable[[Draft], None]
 """Changes a draft, or raises ChangeError. It runs in a worker thread."""
@@ -196,15 +191,22 @@ class PolicyEditor:
             version=version, changed=version != old_version, unconfirmed_nodes=missing, enforced=enforced
         )
 
-    async def restore(self, run: int, settings: Mapping[bytes, bytes], author: ChangeAuthor, timeout_s: float) -> None:
+    async def restore(
+        self, run: int, settings: Mapping[bytes, bytes], author: ChangeAuthor, timeout_s: float, *, keep_access_on: bool
+    ) -> None:
         """Store the settings of a backup atomically, and wait until the connected nodes enforce its policy.
 
         Each restore stores them only once, so that a repeated request does not undo later changes.
         """
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
         marker = RUN_PREFIX + run.to_bytes(8)
-        policy_rows = {key: value for key, value in settings.items() if key.startswith(PREFIX)}
+        policy_rows = restoring.policy_rows(settings)
         other_settings = {key: value for key, value in settings.items() if key not in policy_rows}
+
+        def edit(draft: Draft) -> None:
+            backup_mode = restoring.replace_policy(policy_rows, draft)
+            if not keep_access_on:
+                restoring.check_applications(self._source.stored.head, backup_mode)
 
         async with self._writing:
             revision = await self._load_or_recover(deadline)
@@ -212,8 +214,7 @@ class PolicyEditor:
             marker_row = await self._read(marker, deadline)
             is_repeated = marker_row.mod_revision != 0
             if not is_repeated:
-                edit = partial(_restore, policy_rows)
-                check = partial(_check_restorer, author)
+                check = partial(restoring.check_restorer, author)
                 restore = _RestoreRows(marker, other_settings)
                 version = await self._commit(edit, check, revision, deadline, restore=restore)
 
@@ -280,7 +281,8 @@ class PolicyEditor:
             """Return the new policy and its changed pages. The policy is `stored` itself if nothing has changed."""
             edit(draft)
             pages = stored.changed_pages(draft)
-            if not pages and draft.mode == stored.policy.mode:
+            is_unchanged = not pages and draft.mode == stored.policy.mode
+            if is_unchanged and not self._source.is_closed:  # A closed cluster needs a policy, even an empty one.
                 return stored, pages
             head = stored.next_head(draft, stored.policy.version + 1, pages)
             new = stored.updated(head, pages)
@@ -356,33 +358,3 @@ def _interrupted() -> ChangeError:
         "try again, and check `ostraka health` if that fails too",
         Condition.CHANGE_NOT_RECORDED,
     )
-
-
-def _restore(rows: Mapping[bytes, bytes], draft: Draft) -> None:
-    """Replace the users and roles with those in the rows of a backup, if it has a policy. The stricter mode remains."""
-    if not rows:
-        return
-    try:
-        head = PolicyHead.FromString(rows[HEAD_KEY])
-        numbers = [number for number, version in enumerate(head.page_versions) if version]
-        pages = [PolicyPage.FromString(rows[page_key(number)]) for number in numbers]
-    except KeyError, DecodeError:
-        raise ChangeError(_MALFORMED_BACKUP) from None
-    has_other_rows = len(rows) != len(pages) + 1  # The head is the only row that is not a page.
-    if not head.version or has_other_rows:
-        raise ChangeError(_MALFORMED_BACKUP)
-
-    draft.replace(
-        [user for page in pages for user in page.users],
-        [role for page in pages for role in page.roles],
-        [role for page in pages for role in page.etcd_roles],
-    )
-    draft.set_mode(max(head.mode, draft.mode))
-
-
-def _check_restorer(author: ChangeAuthor, before: Policy, after: Policy, now_ms: int) -> None:
-    if after.mode == ACCESS_ON and not is_admin(after, author, now_ms):
-        raise rejected(
-            "the backup's users and roles take effect before its data is restored, and would lock you out: use the "
-            "token or the certificate of an admin in the backup, or the token in the nodes' access.admin_token_file"
-        )

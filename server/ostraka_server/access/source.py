@@ -155,6 +155,11 @@ class PolicySource:
         """Whether the cluster was formed with a charter, and this node does not have its first policy yet."""
         return self.charter is not None and not self.policy.version
 
+    @property
+    def awaits_restore(self) -> bool:
+        """Whether the cluster is closed until a restore stores its first policy."""
+        return self.charter is not None and self.charter.awaits_restore and self.is_closed
+
     async def open(self, system: HostedGroup, cluster: int, charter: bytes = b"") -> None:
         """Read the policy from the node's replica of the system group, given the cluster's serialized charter."""
         self.charter = Charter.FromString(charter) if charter else None
@@ -404,8 +409,8 @@ class PolicySource:
         self._note_own_contact()
         problem, until = self._freshness.judge(self._clock.now())
         self._set_timer(until)
-        if self.charter is not None and self.is_closed and not problem:
-            problem = _AWAITS_RESTORE if self.charter.awaits_restore else _AWAITS_FIRST_POLICY
+        if self.is_closed and not problem:
+            problem = _AWAITS_RESTORE if self.awaits_restore else _AWAITS_FIRST_POLICY
 
         has_problem_changed = problem != self._problem
         if has_problem_changed:

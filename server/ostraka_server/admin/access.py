@@ -1,18 +1,15 @@
-"""The handlers of the Access and Restore services.
+"""The handlers of the Access service.
 
-`access/editor.py` changes the policy and restores a backup's settings. The other RPCs read this node's copy.
+`access/editor.py` changes the policy. The other RPCs read this node's copy.
 """
 
 from functools import partial
 from typing import Any
 
-from ostraka._protocol.etcd_prefix import PREFIX_KEY
 from ostraka._protocol.tokens import ID_BYTES
-from ostraka._transport import ENABLE_ETCD
 from ostraka.v1 import access_pb2 as pb
-from ostraka.v1.cluster_pb2 import EnableEtcdRequest
 from ostraka.v1.common_pb2 import ChangeAuthor
-from ostraka.v1.restore_pb2 import RestoreSettingsRequest, RestoreSettingsResponse
+from ostraka.v1.restore_pb2 import RestoreSettingsRequest
 from ostraka_server.access import denials, sentences
 from ostraka_server.access.explain import explain
 from ostraka_server.access.guard import client_caller
@@ -24,7 +21,6 @@ from ostraka_server.admin.rpc import AdminRpc
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
-from ostraka_server.cluster.backups import SETTINGS_PREFIX
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest
 
@@ -33,7 +29,7 @@ EXPLAIN_OTHER = "Explain for another user"
 
 def who_am_i(rpc: AdminRpc[pb.WhoAmIRequest]) -> pb.WhoAmIResponse:
     """Describe the caller and its grants."""
-    _check_serving(rpc)
+    check_serving(rpc)
     response = pb.WhoAmIResponse(mode=rpc.node.access.policy.mode)
     caller = client_caller()
     if caller is not None and caller.user is not None:
@@ -77,8 +73,8 @@ def route_change(rpc: AdminRpc[pb.ChangePolicyRequest]) -> int:
 
     Only the node that the client has called knows the author, so this precedes forwarding.
     """
-    _check_serving(rpc)
-    _set_author(rpc.request)
+    check_serving(rpc)
+    set_author(rpc.request)
     # The record comes first, because the change may remove its author, and is committed even if the RPC ends early.
     caller = client_caller()
     if caller is not None:
@@ -93,37 +89,11 @@ async def change_policy(rpc: AdminRpc[pb.ChangePolicyRequest]) -> pb.ChangePolic
 
 def route_accounts(rpc: AdminRpc[ChangeAccountsRequest]) -> int:
     """Route a request of etcd's Auth service to the system group's leader."""
-    _check_serving(rpc)
+    check_serving(rpc)
     return SYSTEM_GROUP
 
 
-def route_settings(rpc: AdminRpc[RestoreSettingsRequest]) -> int:
-    """Validate a backup's settings, and record who restores them."""
-    _check_serving(rpc)
-    request = rpc.request
-    _set_author(request)
-    has_only_settings = all(setting.key.startswith(SETTINGS_PREFIX) for setting in request.settings)
-    if request.run == 0 or not has_only_settings:
-        why = f"run must not be 0, and every key must start with {SETTINGS_PREFIX.decode()}"
-        raise RequestFailed(errors.invalid(why))
-    return SYSTEM_GROUP
-
-
-async def write_settings(rpc: AdminRpc[RestoreSettingsRequest]) -> RestoreSettingsResponse:
-    """Store a backup's settings, which include the access policy and the prefix of etcd's API."""
-    request = rpc.request
-    clock = rpc.node.clock
-    settings = {setting.key: setting.value for setting in request.settings}
-    deadline = clock.now() + rpc.timeout_s
-    etcd_prefix = settings.pop(PREFIX_KEY, None)  # It may be stored only after EnableEtcd has pinned its shard.
-    await rpc.running.editor.restore(request.run, settings, request.author, rpc.timeout_s)
-    if etcd_prefix is not None:
-        left_s = max(0.0, deadline - clock.now())
-        await rpc.call(ENABLE_ETCD.path, EnableEtcdRequest(prefix=etcd_prefix), left_s)
-    return RestoreSettingsResponse()
-
-
-def _check_serving(rpc: AdminRpc[Any]) -> None:
+def check_serving(rpc: AdminRpc[Any]) -> None:
     """Raise RequestFailed if the node does not serve yet, or not any more."""
     rejection = rpc.node.gateway.rejection
     if rejection is not None:
@@ -133,7 +103,7 @@ def _check_serving(rpc: AdminRpc[Any]) -> None:
 
 def _loaded_source(rpc: AdminRpc[Any]) -> PolicySource:
     """Return the policy's source. Raises RequestFailed if it lacks the cluster's policy, as it may in mode `off`."""
-    _check_serving(rpc)
+    check_serving(rpc)
     source = rpc.node.access
     if source.policy.version == 0 and source.newest.version > 0:
         why = f"node {rpc.node.status.name} has not received the access policy yet: use another node"
@@ -141,17 +111,24 @@ def _loaded_source(rpc: AdminRpc[Any]) -> PolicySource:
     return source
 
 
-def _set_author(request: pb.ChangePolicyRequest | RestoreSettingsRequest) -> None:
+def set_author(request: pb.ChangePolicyRequest | RestoreSettingsRequest) -> None:
     """Record a client's credentials in its request, replacing what it has sent. Another node's request is kept."""
-    caller = client_caller()
-    if caller is not None:
-        author = ChangeAuthor(
-            token_hash=caller.token_hash,
-            certificate_names=caller.certificate_names,
-            is_local_admin=caller.is_local_admin,
-        )
-        request.author.CopyFrom(author)
+    if client_caller() is not None:
+        request.author.CopyFrom(current_author())
         request.forwarded = False  # Only a node may mark a request as forwarded.
+
+
+def current_author() -> ChangeAuthor:
+    """Return the credentials of the running RPC's client. They are empty if the caller is a node."""
+    caller = client_caller()
+    if caller is None:
+        return ChangeAuthor()
+    return ChangeAuthor(
+        token_hash=caller.token_hash,
+        certificate_names=caller.certificate_names,
+        is_local_admin=caller.is_local_admin,
+        needs_token=caller.needs_token,
+    )
 
 
 def _without_secrets(user: pb.User) -> pb.User:

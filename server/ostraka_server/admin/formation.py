@@ -34,14 +34,11 @@ async def form(rpc: AdminRpc[FormRequest]) -> InitResponse:
     except AdminTokenNeeded:
         return InitResponse(needs_admin_token=True)
 
-    def awaits_restore() -> bool:
-        return source.charter is not None and source.charter.awaits_restore and source.is_closed
-
     def is_open() -> bool:
         return bool(source.cluster) and not source.is_closed
 
-    await until(node.clock, lambda: is_open() or awaits_restore(), deadline, poll_s=POLL_S)
-    if awaits_restore():
+    await until(node.clock, lambda: is_open() or source.awaits_restore, deadline, poll_s=POLL_S)
+    if source.awaits_restore:
         raise rejected("the cluster was formed for a restore, which has not finished: run `ostraka restore` again")
     if not is_open():
         why = "the cluster has been formed, but does not serve yet: check that its nodes are running, and try again"

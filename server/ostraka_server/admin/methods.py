@@ -11,7 +11,7 @@ from google.protobuf.message_factory import GetMessageClass
 from ostraka_server.access import permissions
 from ostraka_server.access.etcd_accounts import CHANGE_ACCOUNTS
 from ostraka_server.access.permissions import Audience
-from ostraka_server.admin import access, events, formation, status
+from ostraka_server.admin import access, events, formation, restore, status
 from ostraka_server.admin.rpc import AdminRpc
 from ostraka_server.cluster.etcd import SET_ALARM
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -173,7 +173,8 @@ _ROWS: Final = (
     _row("Backup/ReadReplica", _BACKUPS, lambda rpc: rpc.running.backups.read_replica(rpc.request)),
     _row("Backup/ReadReplicaLeases", _BACKUPS, lambda rpc: rpc.running.backups.read_replica_leases(rpc.request)),
     _row("Backup/ReadReplicaStorage", _BACKUPS, lambda rpc: rpc.running.backups.read_storage(rpc.request)),
-    _row("Restore/WriteSettings", _ADMINS, access.write_settings, at=access.route_settings),
+    _row("Restore/FormForRestore", _ADMINS, restore.form),
+    _row("Restore/WriteSettings", _ADMINS, restore.write_settings, at=restore.route_settings),
     _row("Access/WhoAmI", _USERS, access.who_am_i),
     _row("Access/Explain", _USERS, access.explain_request),
     _row("Access/GetPolicy", _ADMINS, access.get_policy),

@@ -51,6 +51,8 @@ class Parts:
     audiences: Mapping[str, Audience]
     clock: Clock
     running: Callable[[], Running | None]
+    unix_ms: Callable[[], int] = lambda: 0
+    """Returns the time of this node's wall clock."""
     agreed_unix_ms: Callable[[int], int] = lambda nodes: 0
     """Returns the time of a cluster with that many nodes, or 0 if it is unknown."""
     charters: Charters | None = None

@@ -11,6 +11,7 @@ from ostraka_server.commands.growth import Growth
 from ostraka_server.commands.table import COMMIT, STAGE
 from ostraka_server.levels import HIGHEST, MINIMUM
 from ostraka_server.shard.group import Group
+from ostraka_server.values import EMPTY_STATE
 
 type WriteCheck = Callable[[Group, Call], Reply | None]
 """Returns the error for a write that a replica must not propose, or None."""
@@ -44,16 +45,20 @@ class LocalExecutor:
         check_stamped: WriteCheck,
         level_rejection: errors.LevelRejection,
         shortage: Callable[[Group], Shortage | None],
+        is_for_restore: bool = False,
     ) -> None:
         """`groups` is a live mapping by group number.
 
         `check_stamped` checks the writes that are stamped with a user. `level_rejection` returns the error for a call
         whose feature level its group lacks. `shortage` returns None while a group has enough disk space.
+        `is_for_restore` says whether a restore has formed the cluster.
         """
         self._groups = groups
         self._check_stamped = check_stamped
         self._level_rejection = level_rejection
         self._shortage = shortage
+        self._hidden_revision = EMPTY_STATE.revision if is_for_restore else 0
+        """A replica at this revision serves no stale read, because it may not know that a restore has closed it."""
         self._check_quotas: WriteCheck | None = None
 
     def enforce_quotas(self, check: WriteCheck | None) -> None:
@@ -71,7 +76,8 @@ class LocalExecutor:
         if group is None:
             return False
         is_replica_read = call.spec.any_replica and group.accepts_reads and group.machine.level >= call.spec.level
-        if is_replica_read and call.is_local_read and group.calls.can_read_locally(call):
+        allows_stale = is_replica_read and call.is_local_read and group.machine.revision > self._hidden_revision
+        if allows_stale and group.calls.can_read_locally(call):
             group.calls.read_stale(call)
             return True
 

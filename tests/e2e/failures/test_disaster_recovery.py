@@ -10,7 +10,7 @@ import pytest
 
 from ostraka.aio import Client
 from tests.e2e.commands import OSTRAKA, output
-from tests.e2e.harness import running
+from tests.e2e.harness import configured, running
 from tests.repo.sources import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -64,10 +64,12 @@ def test_the_guide_undoes_a_delete_and_restores_a_lost_cluster(tmp_path: Path, m
             for name in ("n2", "n3"):
                 old.retire(name).kill()
 
-            async with running(tmp_path / "new", size=1) as new, new.client(timeout=TIMEOUT_S) as restored:
-                await follow(blocks, 4, new.endpoints)  # Restore a lost cluster.
-                assert await restored.get("orders/19") is None
-                assert await token(restored) > last_token
+            with configured(tmp_path / "new", size=1) as new:
+                new.start()
+                await follow(blocks, 3, new.endpoints)  # Restore a lost cluster.
+                async with new.client(timeout=TIMEOUT_S) as restored:
+                    assert await restored.get("orders/19") is None
+                    assert await token(restored) > last_token
 
             await follow(blocks, 1, old.endpoints)  # Save the data of a survivor.
         async with running(tmp_path / "rescued", size=1) as new, new.client(timeout=TIMEOUT_S) as rescued:

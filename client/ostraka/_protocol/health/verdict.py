@@ -161,6 +161,7 @@ def verdict_without_survey(error: OstrakaError) -> Verdict:
         if INIT_COMMAND in error.why:
             problem += (
                 " If the nodes have had data, check their data directories and volumes. "
+                "To replace a lost cluster, run `ostraka restore`. "
                 f"To form a new, empty cluster instead, run `{INIT_COMMAND}`."
             )
     return Verdict(Health.UNAVAILABLE, "no node reported the state of the cluster", [problem])

@@ -16,7 +16,8 @@ ADDRESSES_MAX: Final = 256
 FAILURES_SHOWN: Final = 5
 
 _INIT_REMEDY: Final = (
-    f": if it has had data, check its data directory and its volume; to form a new, empty cluster, run `{INIT_COMMAND}`"
+    ": if it has had data, check its data directory and its volume; to replace a lost cluster, run `ostraka restore`; "
+    f"to form a new, empty cluster, run `{INIT_COMMAND}`"
 )
 
 

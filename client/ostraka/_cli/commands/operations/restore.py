@@ -1,4 +1,4 @@
-"""The `restore` command, which fills an empty cluster from a backup."""
+"""The `restore` command, which fills a new cluster from a backup."""
 
 import os
 from datetime import datetime
@@ -42,6 +42,11 @@ lazy from ostraka.backup.restore import restore as restore_backup
     metavar="KEY",
     help="Start a shard at KEY, instead of at the boundaries of the source. Can be repeated.",
 )
+@click.option(
+    "--keep-access-on",
+    is_flag=True,
+    help="Leave access control on if `ostraka init` has turned it on, although the backup does not enforce it.",
+)
 @pass_session
 def restore(
     session: Session,
@@ -53,18 +58,23 @@ def restore(
     no_split: bool,
     shards: int | None,
     split_at: tuple[str, ...],
+    keep_access_on: bool,
 ) -> None:
-    """Restore the backup FILE into an empty cluster.
+    """Restore the backup FILE into a new cluster.
+
+    Start the nodes with empty data directories, and run this command instead of `ostraka init`. It waits up to
+    --timeout for all nodes, and forms the cluster with the backup's users and access mode. If the nodes authenticate
+    their callers, use their emergency token, or the client certificate of an admin in the backup.
 
     The cluster can have any number of nodes. Keys keep their values, revisions, versions and leases, and leases keep
     their remaining time. New revisions and fencing tokens are higher than those of the source, which must be stopped.
     Locks and history are not restored. FILE is verified first, and can be - for standard input.
 
-    The cluster rejects all other requests during the restore. If the restore is interrupted, run the same command
-    again. Some shards may already serve their complete data then, so start applications only after it has succeeded.
+    The cluster rejects all other requests until it has all the data, so applications can keep running. SDK clients of
+    the source then switch to it. If the restore is interrupted, run the same command again.
 
-    Running SDK clients of the source wait for the restore, and then switch to this cluster. Keep all other clients
-    away, because the cluster must be empty. If it is not, the error shows the first keys that are in the way.
+    You can also restore into a cluster that `ostraka init` has formed, if it is empty. Keep all clients away from that
+    cluster until the restore has ended.
 
     \b
     Examples:
@@ -91,6 +101,7 @@ def restore(
                 split=not no_split,
                 split_at=[os.fsencode(key) for key in split_at],
                 shards=shards,
+                keep_access_on=keep_access_on,
                 progress=partial(progress, calls_per_update=1),
             )
         )
