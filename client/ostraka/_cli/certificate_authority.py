@@ -76,16 +76,20 @@ class Authority:
         builder = builder.add_extension(_usage(is_ca=True), critical=True)
         return cls(builder.sign(key, hashes.SHA256()), key)
 
-    def check_issued(self, crt: Path, key: Path) -> None:
-        """Raise ValueError if the certificate `crt` and its `key` exist but were not issued by this CA."""
-        if not presence.exists(crt) and not presence.exists(key):
-            return
+    def has_issued(self, crt: Path) -> bool:
+        """Return whether a file has a certificate from this CA."""
         try:
             x509.load_pem_x509_certificate(crt.read_bytes()).verify_directly_issued_by(self.certificate)
-        except (OSError, ValueError, TypeError, InvalidSignature) as error:
+        except OSError, ValueError, TypeError, InvalidSignature:
+            return False
+        return True
+
+    def check_issued(self, crt: Path, key: Path) -> None:
+        """Raise ValueError if the certificate `crt` and its `key` exist but were not issued by this CA."""
+        if (presence.exists(crt) or presence.exists(key)) and not self.has_issued(crt):
             raise ValueError(
                 f"{crt} and {key} were not issued by the CA in this directory; move them or choose another name"
-            ) from error
+            )
 
     def sign(self, crt: Path, key_file: Path, name: str, hosts: Sequence[str], days: float) -> datetime:
         """Write a new private key and a certificate for it, and return the certificate's expiry time.

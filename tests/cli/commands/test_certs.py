@@ -8,6 +8,8 @@ import pytest
 from cryptography import x509
 
 from ostraka._transport.tls import Tls, client_contexts
+from ostraka_server.config import Config
+from tests.certificates import create_certs
 from tests.cli.fakes import Runner
 
 
@@ -50,9 +52,9 @@ def test_json_can_be_requested_before_the_command_name(ostraka: Runner, tmp_path
 
 def test_a_second_run_keeps_the_ca_and_renews_only_the_named_certificates(ostraka: Runner, tmp_path: Path) -> None:
     ostraka("certs", str(tmp_path), "--node", "n1", "--node", "n2")
-    before = {file.name: file.read_bytes() for file in tmp_path.iterdir()}
+    before = {file.name: file.read_bytes() for file in tmp_path.glob("*.*")}
     again = ostraka("certs", str(tmp_path), "--node", "n1", "--days", "7", "--json")
-    changed = {file.name for file in tmp_path.iterdir() if before[file.name] != file.read_bytes()}
+    changed = {file.name for file in tmp_path.glob("*.*") if before[file.name] != file.read_bytes()}
     assert changed == {"n1.crt", "n1.key"}
     (issued,) = json.loads(again.out)
     assert (
@@ -119,9 +121,58 @@ def test_no_certificate_outlives_its_ca(ostraka: Runner, tmp_path: Path) -> None
 
 def test_a_node_can_be_added_to_the_existing_ca(ostraka: Runner, tmp_path: Path) -> None:
     first = ostraka("certs", str(tmp_path), "--node", "n1")
-    before = {file: file.read_bytes() for file in tmp_path.iterdir()}
+    before = {file: file.read_bytes() for file in tmp_path.glob("*.*")}
     added = ostraka("certs", str(tmp_path), "--node", "n4=db4")
     assert b"Created a new CA" in first.err
     assert (added.code, added.err) == (0, b"")
     assert {file: file.read_bytes() for file in before} == before
     certificate(tmp_path / "n4.crt").verify_directly_issued_by(certificate(tmp_path / "ca.crt"))
+
+
+def configuration(directory: Path, node: str) -> Config:
+    return Config.from_sources(directory / node / "node.toml", {}, {})
+
+
+def test_each_node_gets_all_its_files_and_no_key_of_a_ca(ostraka: Runner, tmp_path: Path) -> None:
+    hosts = "n1=*.example,db1", "n2=db1", "n3=2001:db8::3", "n4", "n5=localhost"
+    made = ostraka("certs", str(tmp_path), "--cluster", "shop", *(f"--node={each}" for each in hosts))
+    assert made.err.count(b"Created a new CA") == 2
+
+    expected = {"n1": "db1:7401", "n2": "db1:7402", "n3": "[2001:db8::3]:7401", "n4": "n4:7401", "n5": "localhost:7401"}
+    for node in expected:
+        config = configuration(tmp_path, node)
+        assert (config.cluster, config.node) == ("shop", node)
+        assert {member.node: str(member.client_address) for member in config.members} == expected
+        assert bool(config.remote_client_ports) == (node != "n5")
+
+        named = config.tls.ca, config.tls.cert, config.tls.key, config.tls.client_ca, config.access.admin_token_file
+        files = {file.name: file for file in (tmp_path / node).iterdir() if file.name != "node.toml"}
+        assert {Path("/etc/ostraka", name) for name in files} == set(named)
+        for name, file in files.items():
+            assert file.read_bytes() == (tmp_path / name).read_bytes()
+            assert name.endswith(".crt") or stat.S_IMODE(file.stat().st_mode) == 0o600
+    assert configuration(tmp_path, "n1").data_dir != configuration(tmp_path, "n2").data_dir
+
+
+def test_a_rerun_replaces_neither_the_token_nor_an_edited_configuration(ostraka: Runner, tmp_path: Path) -> None:
+    ostraka("certs", str(tmp_path), "--cluster", "shop", "--node", "n1=db1", "--node", "n2=db2")
+    edited = tmp_path / "n1" / "node.toml"
+    edited.write_text(edited.read_text().replace("[tls]", 'zone = "a"\n[tls]'))
+    kept = {file: file.read_bytes() for file in (edited, tmp_path / "n1/admin.token", tmp_path / "n1/ca.crt")}
+
+    again = ostraka("certs", str(tmp_path), "--node", "n1=db1", "--node", "n3=db3")
+    assert b"because it has been edited" in again.err and b"new CA" not in again.err
+    assert {file: file.read_bytes() for file in kept} == kept
+    assert (tmp_path / "n1/n1.crt").read_bytes() == (tmp_path / "n1.crt").read_bytes()
+    for node in "n2", "n3":
+        config = configuration(tmp_path, node)
+        assert (config.cluster, [member.node for member in config.members]) == ("shop", ["n1", "n2", "n3"])
+
+    other = ostraka("certs", str(tmp_path), "--cluster", "other", "--node", "n4")
+    assert other.code == 4 and b"is for the cluster 'shop'" in other.err
+    assert not (tmp_path / "n4.crt").exists()
+
+
+def test_nodes_that_the_configuration_omits_are_named(ostraka: Runner, tmp_path: Path) -> None:
+    create_certs(tmp_path, "n1", "n2", clients=("shop",))
+    assert b"The nodes n1, n2 have no directory" in ostraka("certs", str(tmp_path), "--node", "n3").err

@@ -1,4 +1,4 @@
-"""The `certs` command, which creates TLS certificates for a cluster that has no CA of its own."""
+"""The `certs` command, which creates the certificates and the configuration files of a cluster."""
 
 import re
 from collections.abc import Sequence
@@ -11,6 +11,7 @@ import click
 
 from ostraka._cli.exits import Exit
 from ostraka._cli.output.console import note
+from ostraka._cli.output.node_directories import CONFIGURATION, DEFAULT_CLUSTER, NodeDirectories
 from ostraka._cli.output.printer import Table
 from ostraka._cli.parameters import valid_name
 from ostraka._cli.session import Failure, Session
@@ -35,6 +36,22 @@ class Subject(NamedTuple):
 
     name: str
     hosts: tuple[str, ...] = ()
+
+
+class _Ca(NamedTuple):
+    """The name of a CA's two files without their suffixes, and its subject."""
+
+    stem: str
+    name: str
+
+
+_NODE_CA = _Ca("ca", "Ostraka nodes")
+_CLIENT_CA = _Ca("client-ca", "Ostraka clients")
+
+_ADVICE_ON_NEW_CAS = {
+    "ca.crt": "To add a node to an existing cluster, use the directory that has that cluster's ca.key instead.",
+    "client-ca.crt": "For a client of an existing cluster, use the directory that has its client-ca.key instead.",
+}
 
 
 class _Issued(NamedTuple):
@@ -89,8 +106,8 @@ def _is_host(text: str) -> bool:
     metavar="NAME=HOST,...",
     multiple=True,
     help=(
-        "Create a certificate for node NAME, valid for the host names or IP addresses that clients connect to. "
-        "May be repeated."
+        "Create a certificate and a directory for node NAME, which clients and nodes reach at these host names or IP "
+        "addresses. It advertises the first one. May be repeated."
     ),
 )
 @click.option(
@@ -100,6 +117,12 @@ def _is_host(text: str) -> bool:
     metavar="NAME",
     multiple=True,
     help="Create a certificate for client NAME. May be repeated.",
+)
+@click.option(
+    "--cluster",
+    type=valid_name,
+    metavar="NAME",
+    help=f"The name of the cluster. [default: that of the nodes in DIRECTORY, or {DEFAULT_CLUSTER}]",
 )
 @click.option(
     "--days",
@@ -112,32 +135,34 @@ def _is_host(text: str) -> bool:
 @click.option("--json", is_flag=True, help="Print the result as JSON.")
 @click.pass_obj
 def certs(
-    session: Session, directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, ...], days: int, json: bool
+    session: Session,
+    directory: Path,
+    nodes: tuple[Subject, ...],
+    clients: tuple[Subject, ...],
+    cluster: str | None,
+    days: int,
+    json: bool,
 ) -> None:
-    """Create TLS certificates and their CAs in DIRECTORY.
+    """Create TLS certificates, and everything else that the nodes need, in DIRECTORY.
 
-    Use this command for development, or if you do not operate a certificate authority (CA). The CA in ca.crt signs node
-    certificates, and the CA in client-ca.crt signs client certificates. Each CA is created when it is first needed.
-    Anyone who has ca.key or client-ca.key can issue certificates, so do not copy these files to the nodes.
+    Each node gets the directory DIRECTORY/NAME, with its certificates, a complete node.toml, and the emergency token
+    that all nodes share. Copy its files to /etc/ostraka on the node's server.
+
+    The CA in ca.crt signs node certificates, and the CA in client-ca.crt signs client certificates. Each CA is created
+    when it is first needed. Anyone who has ca.key or client-ca.key can issue certificates, so no node gets these files.
 
     To add a node to a cluster, run the command with only that node, in the directory that has the cluster's ca.key. The
     other certificates do not change, and the running nodes accept the new one.
 
     To renew certificates, run the command again with the same arguments before they expire. Nodes and clients reload
-    the certificates without a restart once the new files are in place.
+    the certificates without a restart once the new files are in place. The command never replaces a CA, the emergency
+    token, or a node.toml that you have edited.
 
     \b
     Examples:
-      ostraka certs certs --node n1=db1 --node n2=db2 --node n3=db3
+      ostraka certs certs --node n1=db1 --node n2=db2 --node n3=db3 --client admin
       ostraka certs certs --client shop
       ostraka certs certs --node n4=db4
-    \b
-    Then add this to the configuration of node n1:
-      [tls]
-      ca = "ca.crt"
-      cert = "n1.crt"
-      key = "n1.key"
-      client_ca = "client-ca.crt"  # without it, clients on other hosts need tokens
     """
     problem = missing(FOR_NODES)
     if problem:
@@ -145,20 +170,43 @@ def certs(
     if not nodes and not clients:
         raise click.UsageError("specify at least one --node or --client to create a certificate for")
 
-    has_ca = presence.exists(directory / "ca.crt")
+    missing_cas = [file for file in _ADVICE_ON_NEW_CAS if not presence.exists(directory / file)]
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        servers = NodeDirectories(directory, cluster) if nodes else None
         created = create_certificates(directory, nodes, clients, days)
+        if servers is not None:
+            if not presence.exists(directory / "client-ca.crt"):  # Every node.toml names this file.
+                _authority(directory, _CLIENT_CA)
+            servers.write(dict(nodes))
     except ValueError as error:
         raise Failure(str(error), Exit.REFUSED) from error
 
-    if nodes and not has_ca:
-        advice = "To add a node to an existing cluster, use the directory that has that cluster's ca.key instead."
-        note(f"Created a new CA in {directory / 'ca.crt'}. {advice}")
+    for file in missing_cas:
+        if presence.exists(directory / file):
+            note(f"Created a new CA in {directory / file}. {_ADVICE_ON_NEW_CAS[file]}")
+    lines = [] if servers is None else _report(directory, servers, [node.name for node in nodes])
     rows = [(cert.file, cert.name, f"{cert.expires:%Y-%m-%d}") for cert in created]
     document = [{"cert": str(cert.file), "name": cert.name, "expires": cert.expires.isoformat()} for cert in created]
     session.json |= json  # The option can also precede the command name.
-    session.print(document, [Table(("CERTIFICATE", "NAME", "EXPIRES"), rows)])
+    session.print(document, [Table(("CERTIFICATE", "NAME", "EXPIRES"), rows), *lines])
+
+
+def _report(directory: Path, servers: NodeDirectories, named: Sequence[str]) -> list[str]:
+    """Return the lines that say where the directories of the `named` nodes belong, and note what they may lack."""
+    for name in servers.edited:
+        note(f"Kept {directory / name / CONFIGURATION}, because it has been edited.")
+
+    # Such a certificate is older than the directories, or its node has been removed.
+    authority = _authority(directory, _NODE_CA)
+    others = [crt.stem for crt in sorted(directory.glob("*.crt")) if crt.stem not in (_NODE_CA.stem, *servers.names)]
+    unlisted = [name for name in others if authority.has_issued(directory / f"{name}.crt")]
+    if unlisted:
+        note(
+            f"The nodes {', '.join(unlisted)} have no directory, so no {CONFIGURATION} lists them. If they belong to "
+            "the cluster, name them with --node too. If they have been removed, delete their certificates."
+        )
+    return ["", *(f"Copy the files in {directory / name} to /etc/ostraka on the server of {name}." for name in named)]
 
 
 def create_certificates(
@@ -173,30 +221,26 @@ def create_certificates(
     for name in names:
         if names.count(name) > 1:
             raise ValueError(f"{name} is specified twice; each node and client needs a unique name")
-        if name in ("ca", "client-ca"):
+        if name in (_NODE_CA.stem, _CLIENT_CA.stem):
             raise ValueError(f"the name {name} is reserved for a CA; choose another name")
 
-    for_nodes = _issue(
-        directory, nodes, days, ca_stem="ca", ca_name="Ostraka nodes", extra_hosts=(NODE_NAME, *LOOPBACK)
-    )
-    for_clients = _issue(directory, clients, days, ca_stem="client-ca", ca_name="Ostraka clients")
-    return [*for_nodes, *for_clients]
+    for_nodes = _issue(directory, nodes, days, _NODE_CA, extra_hosts=(NODE_NAME, *LOOPBACK))
+    return [*for_nodes, *_issue(directory, clients, days, _CLIENT_CA)]
+
+
+def _authority(directory: Path, ca: _Ca) -> Authority:
+    """Load a CA from its files, or create it."""
+    return Authority.load_or_create(directory / f"{ca.stem}.crt", directory / f"{ca.stem}.key", ca.name)
 
 
 def _issue(
-    directory: Path,
-    subjects: Sequence[Subject],
-    days: float,
-    *,
-    ca_stem: str,
-    ca_name: str,
-    extra_hosts: Sequence[str] = (),
+    directory: Path, subjects: Sequence[Subject], days: float, ca: _Ca, extra_hosts: Sequence[str] = ()
 ) -> list[_Issued]:
-    """Write certificates that the CA in the files `ca_stem`.crt and `ca_stem`.key signs. Create that CA if needed."""
+    """Write certificates that `ca` signs."""
     if not subjects:
         return []
 
-    authority = Authority.load_or_create(directory / f"{ca_stem}.crt", directory / f"{ca_stem}.key", ca_name)
+    authority = _authority(directory, ca)
     issued = []
     for name, hosts in subjects:
         crt = directory / f"{name}.crt"
