@@ -140,7 +140,7 @@ class Access:
 
     @traced("set_access_mode")
     async def set_mode(self, mode: Mode, *, timeout: Duration | None = None) -> pb.ChangePolicyResponse:
-        """Set the mode: "off" allows everything, "audit" also logs what would be denied, and "on" denies it.
+        """Set the mode: "off" checks no permissions, "audit" also logs what would be denied, and "on" denies it.
 
         To set "on", this client must have the credentials of an admin.
         """
@@ -170,14 +170,13 @@ class Access:
             operations_per_s, bytes_per_s, streams, watches: The user's limits on each node. 0 means unlimited.
             timeout: The time limit in seconds.
         """
-        edit = _edit_with_limits(
-            operations_per_s=operations_per_s, bytes_per_s=bytes_per_s, streams=streams, watches=watches
-        )
-        edit.name = _checked_name(name)
-        edit.must_be_new = True
-        edit.add_roles.extend(_checked_names(roles))
-        edit.add_certificates.extend(_checked_names(certificates))
-        return await self._apply(pb.PolicyChange(edit_user=edit), timeout)
+        limits = {
+            "operations_per_s": operations_per_s,
+            "bytes_per_s": bytes_per_s,
+            "streams": streams,
+            "watches": watches,
+        }
+        return await self._apply(new_user(name, roles, certificates, **limits), timeout)
 
     @traced("edit_user")
     async def edit_user(
@@ -320,6 +319,16 @@ def _edit_with_limits(**limits: int | None) -> pb.PolicyChange.EditUser:
             raise ValueError(f"{name} must be between 0 (unlimited) and 2**{bits} - 1; got {limit}")
         setattr(edit, name, limit)
     return edit
+
+
+def new_user(name: str, roles: Names, certificates: Names, **limits: int | None) -> pb.PolicyChange:
+    """Return the change of `Access.add_user`. Raises ValueError."""
+    edit = _edit_with_limits(**limits)
+    edit.name = _checked_name(name)
+    edit.must_be_new = True
+    edit.add_roles.extend(_checked_names(roles))
+    edit.add_certificates.extend(_checked_names(certificates))
+    return pb.PolicyChange(edit_user=edit)
 
 
 def role_with(name: str, permissions: Names, key: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> pb.Role:

@@ -14,7 +14,7 @@ from ostraka._cli.output.access import listed, shown
 from ostraka._cli.output.console import warn
 from ostraka._cli.parameters import optional_bytes, stacked
 from ostraka._cli.session import Failure, Session
-from ostraka.v1.access_pb2 import ChangePolicyResponse, Role, User
+from ostraka.v1.access_pb2 import ACCESS_ON, ChangePolicyResponse, Role, User
 lazy from ostraka._aio.access import Access
 lazy from ostraka.aio import Client
 
@@ -81,6 +81,12 @@ def report(session: Session, change: ChangePolicyResponse, done: str, unchanged:
 def change_json(change: ChangePolicyResponse) -> dict[str, object]:
     """Convert the result of a change to JSON."""
     return {"version": change.version, "changed": change.changed, "unconfirmed_nodes": list(change.unconfirmed_nodes)}
+
+
+def warn_unless_enforced(change: ChangePolicyResponse) -> None:
+    """Say on standard error if the permissions of a new user or token have no effect."""
+    if change.HasField("mode") and change.mode != ACCESS_ON:
+        warn("permissions are not enforced until you run `ostraka access on`, so every user can change all data")
 
 
 def warn_of_unconfirmed(change: ChangePolicyResponse) -> None:

@@ -28,18 +28,18 @@ class _AccessMode:
 class _AccessModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AccessMode.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     ACCESS_OFF: _AccessMode.ValueType  # 0
-    """Every request is allowed, and credentials are ignored."""
+    """Permissions are not enforced. A node still rejects the callers that it does not know."""
     ACCESS_AUDIT: _AccessMode.ValueType  # 1
-    """Every request is allowed, but those that ACCESS_ON would deny are logged."""
+    """Permissions are not enforced, but the requests that ACCESS_ON would deny are logged."""
     ACCESS_ON: _AccessMode.ValueType  # 2
     """Permissions and rate limits are enforced."""
 
 class AccessMode(_AccessMode, metaclass=_AccessModeEnumTypeWrapper): ...
 
 ACCESS_OFF: AccessMode.ValueType  # 0
-"""Every request is allowed, and credentials are ignored."""
+"""Permissions are not enforced. A node still rejects the callers that it does not know."""
 ACCESS_AUDIT: AccessMode.ValueType  # 1
-"""Every request is allowed, but those that ACCESS_ON would deny are logged."""
+"""Permissions are not enforced, but the requests that ACCESS_ON would deny are logged."""
 ACCESS_ON: AccessMode.ValueType  # 2
 """Permissions and rate limits are enforced."""
 Global___AccessMode: _TypeAlias = AccessMode  # noqa: Y015
@@ -598,12 +598,15 @@ class ChangePolicyResponse(_message.Message):
     CHANGED_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_NODES_FIELD_NUMBER: _builtins.int
     ENFORCED_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """The access version that contains the changes."""
     changed: _builtins.bool
     """False if the policy already was as requested."""
     enforced: _builtins.bool
     """False if the change is committed, but fewer than a majority of the system group's voters have confirmed it."""
+    mode: Global___AccessMode.ValueType
+    """The mode after the change. A node of release 0.10 does not report it."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -618,12 +621,15 @@ class ChangePolicyResponse(_message.Message):
         changed: _builtins.bool = ...,
         unconfirmed_nodes: _abc.Iterable[_builtins.str] | None = ...,
         enforced: _builtins.bool = ...,
+        mode: Global___AccessMode.ValueType | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_mode", b"_mode", "header", b"header", "mode", b"mode"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "enforced", b"enforced", "header", b"header", "unconfirmed_nodes", b"unconfirmed_nodes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mode", b"_mode", "changed", b"changed", "enforced", b"enforced", "header", b"header", "mode", b"mode", "unconfirmed_nodes", b"unconfirmed_nodes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__mode: _TypeAlias = _typing.Literal["mode"]  # noqa: Y015
+    _WhichOneofArgType__mode: _TypeAlias = _typing.Literal["_mode", b"_mode"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mode) -> _WhichOneofReturnType__mode | None: ...
 
 Global___ChangePolicyResponse: _TypeAlias = ChangePolicyResponse  # noqa: Y015
 

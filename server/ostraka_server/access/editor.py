@@ -186,9 +186,10 @@ class PolicyEditor:
                 raise RequestFailed(self._source.rejection)
             old_version = self._source.policy.version
             version = await self._commit(edit, check, revision, deadline, size_max=size_max)
+            mode = self._source.policy.mode
         missing, enforced = await self._await_confirmations(version, deadline)
         return pb.ChangePolicyResponse(
-            version=version, changed=version != old_version, unconfirmed_nodes=missing, enforced=enforced
+            version=version, changed=version != old_version, unconfirmed_nodes=missing, enforced=enforced, mode=mode
         )
 
     async def restore(

@@ -52,8 +52,8 @@ def command(cluster, capfdbinary):
 
 @pytest.mark.e2e
 def test_the_error_of_turning_access_on_leads_to_a_working_setup(command, tmp_path):
-    assert "ostraka role grant admins admin" in command("access status")[0]
-    steps = [line.removeprefix("  ostraka ") for line in command("access on", 4)[1].splitlines()[-4:]]
+    assert "ostraka user add alice --permissions admin" in command("access status")[0]
+    steps = [line.removeprefix("  ostraka ") for line in command("access on", 4)[1].splitlines()[-2:]]
     for step in steps:
         command(step)
     assert stat.S_IMODE(os.stat("alice.token").st_mode) == 0o600
@@ -66,6 +66,32 @@ def test_the_error_of_turning_access_on_leads_to_a_working_setup(command, tmp_pa
     assert (tmp_path / "alice.token").read_text() == before
     assert "is off" in command("--token-file alice.token access off")[0]
     assert "already off" in command("access off")[0]
+
+
+@pytest.mark.e2e
+def test_one_command_gives_an_application_its_access(command, tmp_path):
+    out, err = command("user add shop --prefix shop/ --certificate shop.example --output shop.token")
+    assert "read,write,lock on prefix 'shop/'" in out and "permissions are not enforced" in err
+    assert "permissions are not enforced" in command("token create shop")[1]
+    assert "already exists with these" in command("user add shop --prefix shop/ --certificate shop.example")[0]
+
+    # A rejected command creates no part, and does not widen an existing role.
+    assert "other permissions" in command("user add shop --prefix other/ --certificate shop.example", 4)[1]
+    command("user add twin --prefix twin/ --certificate shop.example --output twin.token", 4)
+    command("role show twin", 1)
+    assert not (tmp_path / "twin.token").exists()
+    assert "needs a key, a range or a prefix" in command("user add reader --permissions read", 2)[1]
+
+    command("user add ada --permissions admin --output ada.token")
+    command("--token-file ada.token access on")
+    try:
+        assert not command("--token-file ada.token user add reports --prefix shop/ --permissions read --output r")[1]
+        command("--token-file shop.token put shop/1 paid")
+        command("--token-file shop.token put other/1 paid", 4)
+        command("--token-file r get shop/1")
+        command("--token-file r del --prefix shop/", 4)
+    finally:
+        command("--token-file ada.token access off")
 
 
 @pytest.mark.e2e

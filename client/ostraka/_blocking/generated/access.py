@@ -57,7 +57,7 @@ class AccessMethods(Wrapper[aio.Access]):
         return self._call(lambda inner: inner.change(*changes, if_version=if_version, timeout=timeout))
 
     def set_mode(self, mode: Mode, *, timeout: Duration | None = None) -> pb.ChangePolicyResponse:
-        """Set the mode: "off" allows everything, "audit" also logs what would be denied, and "on" denies it.
+        """Set the mode: "off" checks no permissions, "audit" also logs what would be denied, and "on" denies it.
 
         To set "on", this client must have the credentials of an admin.
         """

@@ -19,14 +19,12 @@ from ostraka.v1.kv_pb2 import CompactRequest
 lazy from ostraka._aio.access import Access, Mode
 
 FIRST_ADMIN = """To create the first admin and turn access control on:
-  ostraka role grant admins admin
-  ostraka user add alice --role admins
-  ostraka token create alice --output alice.token
+  ostraka user add alice --permissions admin --output alice.token
   ostraka --token-file alice.token access on"""
 
 EFFECTS = {
-    "off": "every request is allowed",
-    "audit": "every request is allowed, and the nodes log those that `ostraka access on` would deny",
+    "off": "permissions are not enforced, so every caller that the nodes accept can read and change all data",
+    "audit": "permissions are not enforced, and the nodes log the requests that `ostraka access on` would deny",
     "on": "permissions and rate limits are enforced",
 }
 
@@ -62,13 +60,12 @@ _ON_CLUSTER: dict[str, Command | str] = {
 def access() -> None:
     """Turn access control on or off, and explain its decisions.
 
-    Access control is off by default. It needs TLS, except on loopback addresses.
+    `ostraka init` turns access control on if the nodes require TLS and serve other hosts. It needs TLS, except on
+    loopback addresses.
 
     \b
-    To create the first admin and turn access control on:
-      ostraka role grant admins admin
-      ostraka user add alice --role admins
-      ostraka token create alice --output alice.token
+    To create the first admin and turn access control on in another cluster:
+      ostraka user add alice --permissions admin --output alice.token
       ostraka --token-file alice.token access on
 
     If applications already use the cluster, give them users and tokens first, and run `ostraka access audit` until the
@@ -129,7 +126,8 @@ def status(session: Session) -> None:
 def off(session: Session) -> None:
     """Stop checking permissions. Users, roles and tokens are kept.
 
-    Callers keep using their tokens and certificates, because a node still serves no strangers on other hosts.
+    Callers keep using their tokens and certificates, because a node that other hosts can reach still serves no
+    strangers.
 
     \b
     Example:

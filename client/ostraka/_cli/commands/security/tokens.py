@@ -5,7 +5,15 @@ from pathlib import Path
 
 import click
 
-from ostraka._cli.access_requests import EXIT_CODES, change_json, named, report, request, warn_of_unconfirmed
+from ostraka._cli.access_requests import (
+    EXIT_CODES,
+    change_json,
+    named,
+    report,
+    request,
+    warn_of_unconfirmed,
+    warn_unless_enforced,
+)
 from ostraka._cli.exits import Exit
 from ostraka._cli.output.access import bare, shown, time_of, token_id, token_json
 from ostraka._cli.output.printer import Note, Table
@@ -74,6 +82,7 @@ def create(session: Session, user: str, ttl: float | None, label: str, output: P
     else:
         session.print({**identity, **change_json(created.change)}, [Note(f"{note} in {shown(str(output))}")])
     warn_of_unconfirmed(created.change)
+    warn_unless_enforced(created.change)
 
 
 @token.command("list")

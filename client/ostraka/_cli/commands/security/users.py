@@ -1,21 +1,30 @@
 """The `user` commands, which add, edit, remove and show the users of access control."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 
 import click
 
-from ostraka._cli.access_requests import EXIT_CODES, named, report, request
+from ostraka._cli.access_requests import EXIT_CODES, keys_of, named, report, request, warn_unless_enforced
 from ostraka._cli.exits import Exit
-from ostraka._cli.output.access import bare, grant_json, limits_of, listed, shown, user_json, user_lines
+from ostraka._cli.grant_checks import likely_mistake
+from ostraka._cli.output.access import bare, grant_json, grant_lines, limits_of, listed, shown, user_json, user_lines
 from ostraka._cli.output.console import warn
 from ostraka._cli.output.printer import Table
-from ostraka._cli.parameters import as_bad_parameter, stacked
-from ostraka._cli.session import Session, pass_session
+from ostraka._cli.output.token_files import token_output
+from ostraka._cli.parameters import PathType, as_bad_parameter, as_usage_error, stacked
+from ostraka._cli.session import Failure, Session, pass_session
+from ostraka._protocol import tokens
 from ostraka._util.parsing.numbers import size, whole_number
+from ostraka.v1.access_pb2 import ChangePolicyResponse, PolicyChange, Role
+lazy from ostraka._aio.access import Access, new_user, role_with
 
 type Names = tuple[str, ...]
+
+USUAL_PERMISSIONS = "read,write,lock"
 
 
 def _per_second(parse: Callable[[str], int]) -> Callable[[click.Context, click.Parameter, str | None], int | None]:
@@ -62,7 +71,7 @@ def user() -> None:
 
     \b
     Examples:
-      ostraka user add checkout --role shop --rate 5000/s
+      ostraka user add checkout --prefix shop/ --rate 5000/s --output checkout.token
       ostraka user edit checkout --add-certificate checkout.example
       ostraka user show checkout
     """
@@ -78,21 +87,92 @@ def user() -> None:
     metavar="NAME",
     help="Identify the user by this DNS name or common name in a client certificate. May be repeated.",
 )
+@click.option("--prefix", help="Give the user a role of its own, with --permissions on the keys that have this prefix.")
+@click.option(
+    "--permissions",
+    metavar="PERMISSIONS",
+    help=f"The permissions of that role, as in `ostraka role grant`. [default with --prefix: {USUAL_PERMISSIONS}]",
+)
+@click.option(
+    "--output",
+    type=PathType(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Create a token for the user, and write it to this file. Only its owner can read it.",
+)
 @limit_options
 @pass_session
-def add(session: Session, name: str, roles: Names, certificates: Names, **limits: Any) -> None:
-    """Create the user NAME.
+def add(
+    session: Session,
+    name: str,
+    roles: Names,
+    certificates: Names,
+    prefix: str | None,
+    permissions: str | None,
+    output: Path | None,
+    **limits: Any,
+) -> None:
+    """Create the user NAME, optionally with its own role and a token.
 
-    The command fails if the user exists, unless it has exactly these settings, so it can be repeated safely. Use
-    `ostraka user edit` to change a user.
+    With --prefix or --permissions, the user gets a new role that is also named NAME. The user, the role and the token
+    are created atomically. If the nodes set tls.client_ca, every client needs a certificate to connect, so identify the
+    user by --certificate instead of a token.
+
+    The command fails if the user or its own role exists, unless it has exactly these settings, so it can be repeated
+    safely. Each run with --output adds a token. Use `ostraka user edit` and `ostraka role` to change a user.
 
     \b
     Examples:
-      ostraka user add checkout --role shop
-      ostraka user add reports --role readers --certificate reports.example --rate 200/s
+      ostraka user add shop --prefix shop/ --certificate shop
+      ostraka user add reports --prefix shop/ --permissions read --output reports.token
+      ostraka user add backup --permissions backup --certificate backup
+      ostraka user add checkout --role shop --rate 200/s
     """
-    change = request(session, lambda access: access.add_user(name, roles=roles, certificates=certificates, **limits))
-    report(session, change, f"saved user '{shown(name)}'", f"user '{shown(name)}' already exists with these settings")
+    keys = keys_of(None, None, prefix)
+    token = None if output is None else tokens.generate()
+    own_role = None
+    with as_usage_error():
+        if prefix is not None or permissions is not None:
+            own_role = role_with(name, USUAL_PERMISSIONS if permissions is None else permissions, **keys)
+            roles += (name,)
+        changes = [] if own_role is None else [PolicyChange(grant=own_role)]
+        changes.append(new_user(name, roles, certificates, **limits))
+    if token is not None:
+        changes.append(PolicyChange(add_token=PolicyChange.AddToken(user=name, hash=tokens.hash_of(token))))
+
+    async def create(access: Access) -> ChangePolicyResponse:
+        if own_role is not None:
+            _check_role_is_free(own_role, (await access.policy()).roles)
+        return await access.change(*changes)
+
+    # The file is opened first, so that an unwritable path does not leave a valid token that nobody knows.
+    with nullcontext() if output is None else token_output(output) as file:
+        change = request(session, create)
+        if file is not None:
+            file.write(f"{token}\n".encode())
+
+    if mistake := likely_mistake(keys, []):
+        warn(mistake)
+    done = f"saved user '{shown(name)}'"
+    if own_role is not None:
+        done += f" with {'; '.join(grant_lines(own_role.grants))}"
+    if output is not None:
+        done += f", and wrote its token to {shown(str(output))}"
+    report(session, change, done, f"user '{shown(name)}' already exists with these settings")
+    warn_unless_enforced(change)
+
+
+def _check_role_is_free(wanted: Role, roles: Iterable[Role]) -> None:
+    """Raise Failure if the role exists with other grants, which the new user would get, or its members would gain."""
+
+    def grants_of(role: Role) -> set[tuple[int, bytes, bytes]]:
+        return {(grant.permission, grant.start, grant.end) for grant in role.grants}
+
+    if any(role.name == wanted.name and grants_of(role) != grants_of(wanted) for role in roles):
+        raise Failure(
+            f"role '{shown(wanted.name)}' already exists with other permissions: change it with `ostraka role grant`, "
+            "give it to the user with --role, or choose another name",
+            Exit.REFUSED,
+        )
 
 
 @user.command()
