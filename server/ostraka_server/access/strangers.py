@@ -38,7 +38,9 @@ class Admission:
             return cls(admits_local=False, admits_remote=False)
         if not config.require_tls:
             return cls()
-        return cls(admits_remote=False, checks_rpcs=bool(config.remote_client_ports))
+        # A proxy on the node's host gives strangers a loopback address, so a reachable node makes no exception for it.
+        is_reachable = bool(config.remote_client_ports)
+        return cls(admits_local=not is_reachable, admits_remote=False, checks_rpcs=is_reachable)
 
     def admits(self, credentials: Credentials) -> bool:
         """Return whether a connection suffices, whatever token the request has."""
@@ -50,7 +52,7 @@ class Admission:
         opening = (
             "set tls.client_ca on the nodes and connect with a client certificate, or, if the network is private, let "
             "them serve anyone with require_tls = false"
-            if self.admits_local
+            if self.admits_local or self.checks_rpcs
             else "connect with a certificate from tls.client_ca"
         )
         cause = f" ({problem})" if problem else ""

@@ -55,9 +55,9 @@ def check(config: Config) -> Result:
         is_being_set_up = config.access.admin_token_file is not None and not _may_have_data(config)
         findings = result.warnings if is_being_set_up else result.errors
         findings.append(
-            "callers on other hosts would be refused unless they send a token, because tls.client_ca is not set and "
-            "access control is not on: set tls.client_ca, give every caller a token and run `ostraka access on`, or "
-            "set require_tls = false to serve anyone"
+            "callers on other hosts would be refused unless they send a token, and so would scripts and proxies on "
+            "this host, because tls.client_ca is not set and access control is not on: set tls.client_ca, give every "
+            "caller a token and run `ostraka access on`, or set require_tls = false to serve anyone"
         )
     return result
 
