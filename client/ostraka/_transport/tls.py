@@ -22,6 +22,9 @@ _IP_ADDRESS_REMEDY: Final = (
 
 _ENCODING_REMEDY: Final = "if the file is in UTF-16 or DER, convert it to PEM in ASCII"
 
+NOT_YET_VALID: Final = "certificate is not yet valid"
+"""OpenSSL's message for a certificate, or its CA, whose validity begins in the future."""
+
 _logger: Final = logging.getLogger("ostraka")
 
 
@@ -220,8 +223,15 @@ def flaw_of(cert: Path, key: Path) -> str | None:
         except ssl.SSLWantReadError:
             pass  # This side is waiting for data from the other side.
         except ssl.SSLCertVerificationError as error:
-            return error.verify_message
+            return rejection_of(error)
     return None
+
+
+def rejection_of(error: ssl.SSLCertVerificationError) -> str:
+    """Return why OpenSSL has rejected a certificate. If it is not yet valid, the text names the likely cause."""
+    if error.verify_message == NOT_YET_VALID:
+        return f"{NOT_YET_VALID}, so the clock of this machine or of the one that issued it is probably wrong"
+    return error.verify_message
 
 
 def log_kept(why: object) -> None:
@@ -245,7 +255,7 @@ def why_not_connected(cause: Exception, tls: Tls | None) -> str | None:
     combined.
     """
     if isinstance(cause, ssl.SSLCertVerificationError):
-        return _why_not_verified(cause.verify_message, tls)
+        return _why_not_verified(rejection_of(cause), tls)
 
     if isinstance(cause, ssl.SSLError):
         reason = getattr(cause, "reason", None) or str(cause.strerror)
@@ -281,7 +291,7 @@ def _likely_rejection(tls: Tls | None) -> str:
     if tls.cert is None or tls.key is None:
         return "requires a client certificate (set `cert` and `key`)"
     try:
-        flaw = tls.flaw() or "it may not trust the CA that signed it"
+        flaw = tls.flaw() or "it may not trust the CA that signed it, or its clock may be wrong"
     except CertificateError as error:  # The files have changed since they were loaded.
         flaw = str(error).replace(": ", ", ")
     return f"rejected the certificate in {tls.cert} ({flaw})"

@@ -8,7 +8,7 @@ It compares the advertised addresses with `members`, and performs the TLS handsh
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from ostraka._transport.tls import client_contexts
+from ostraka._transport.tls import NOT_YET_VALID, client_contexts
 from ostraka_server.config import ADVERTISED, Config
 from ostraka_server.tls.certificates import Certificates, names_in
 from ostraka_server.tls.faults import handshake, why_rejected
@@ -30,10 +30,10 @@ def obstacles(config: Config, certificates: Certificates | None) -> Iterator[Obs
     dialing = certificates.to_replicas.get()
     accepting = certificates.replicas.get()
     if why := why_rejected(dialing, accepting):
-        yield Obstacle(
-            f"the other nodes would reject {config.tls.cert} ({why}): install a current certificate for both "
-            "servers and clients from a CA in tls.ca"
-        )
+        remedy = "install a current certificate for both servers and clients from a CA in tls.ca"
+        if why.startswith(NOT_YET_VALID):
+            remedy = "synchronize the clocks, and issue the certificate again if the issuer's clock was ahead"
+        yield Obstacle(f"the other nodes would reject {config.tls.cert} ({why}): {remedy}")
         return  # The handshakes of clients would only repeat this.
 
     names = names_in(handshake(dialing, accepting).getpeercert() or {})

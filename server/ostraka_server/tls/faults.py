@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from cryptography import x509
 
-from ostraka._transport.tls import read_pem, show, trust
+from ostraka._transport.tls import read_pem, rejection_of, show, trust
 from ostraka_server.tls.listening import reason
 from ostraka_server.tls.node_names import Check, names_of
 from ostraka_server.tls.pem import parse
@@ -74,7 +74,7 @@ def why_rejected(client: ssl.SSLContext, server: ssl.SSLContext, host: str | Non
     try:
         handshake(client, server, host)
     except ssl.SSLCertVerificationError as error:
-        return error.verify_message.removesuffix(".")
+        return rejection_of(error).removesuffix(".")
     except ssl.SSLError as error:
         return reason(error)
     except ValueError as error:  # The host is not a valid name.

@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from ostraka._transport.tls import MadeOfFiles
+from ostraka._transport.tls import MadeOfFiles, rejection_of
 from ostraka._util.clock import BootClock
 from ostraka_server.config import Address
 from ostraka_server.config.parsers import is_wildcard
@@ -147,7 +147,7 @@ class _TlsServer:
 def reason(error: ssl.SSLError) -> str:
     """Explain for the log why a TLS handshake with a peer failed."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"the peer's certificate was rejected: {error.verify_message}"
+        return f"the peer's certificate was rejected: {rejection_of(error)}"
     name = getattr(error, "reason", None)  # OpenSSL has no name for some errors.
     return str(error) if name is None else _REASONS.get(name, name.lower().replace("_", " "))
 

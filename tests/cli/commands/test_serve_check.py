@@ -14,6 +14,7 @@ from ostraka_server.disk.directory.data_directory import DataDirectory
 from ostraka_server.paxos.formation import FormationStage
 from tests.certificates import create_certs
 from tests.tls.organization import Organization
+from tests.tls.renewals import renew
 
 
 @pytest.fixture
@@ -161,3 +162,10 @@ def test_a_new_node_without_a_client_ca_passes_only_with_an_emergency_token(chec
     for token_options, expected_code in ((["--access-admin-token-file", tmp_path / "token"], 0), ([], 4)):
         code, err = check(*options, *token_options)
         assert (code, "callers on other hosts would be refused" in err) == (expected_code, True)
+
+
+def test_a_certificate_that_is_not_yet_valid_is_blamed_on_the_clocks(check, tmp_path):
+    certs = create_certs(tmp_path / "certs", "n1")
+    renew(certs, "not yet valid")
+    code, err = check("--tls-ca", certs / "ca.crt", "--tls-cert", certs / "n1.crt", "--tls-key", certs / "n1.key")
+    assert code and "synchronize the clocks" in err and "from a CA" not in err

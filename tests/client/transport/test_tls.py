@@ -120,6 +120,7 @@ def unverified(message: str) -> ssl.SSLError:
         (unverified("unable to get local issuer certificate"), OWN, "not signed by a CA in ca.crt"),
         (unverified("self-signed certificate"), Tls(), "not signed by a CA trusted by this system"),
         (unverified("certificate has expired"), OWN, "rejected (certificate has expired)"),
+        (unverified("certificate is not yet valid"), OWN, "the clock of this machine"),
         (unverified("Hostname mismatch, certificate is not valid for 'db9'."), OWN, "certificate is not valid for db9"),
         (ssl.SSLError(1, "WRONG_VERSION_NUMBER"), OWN, "does not use TLS"),
         (ssl.SSLError(1, "TLSV1_ALERT_NO_APPLICATION_PROTOCOL"), OWN, "not a node's client port"),
