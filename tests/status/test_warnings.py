@@ -1,14 +1,16 @@
 """Warnings appear in the same words in `ostraka health` and on the status page, and leave the verdict healthy."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from ostraka._cli.survey import survey
 from ostraka._protocol.health.verdict import Health, verdict_of
 from ostraka.errors import Overloaded
+from ostraka_server.membership.directory import Contact
 from ostraka_server.status.overview import Overview
-from ostraka_server.status.problems import LIMIT_REPORTED_S
+from ostraka_server.status.problems import LIMIT_REPORTED_S, of_hosts
 from tests.simulation.stack.helpers import upgrades
 from tests.simulation.stack.simulator.cluster import LIMITS, run
 
@@ -95,3 +97,28 @@ def test_a_disk_that_is_nearly_full_is_reported():
         assert warning.startswith("The disk of n2 is nearly full")
 
     run(scenario)
+
+
+@pytest.mark.deep
+def test_users_are_reported_until_their_permissions_are_enforced():
+    async def scenario(cluster):
+        admin = cluster.client(certificate=["ada"])
+        await admin.access.grant("admins", "admin")
+        assert await warnings(cluster) == []
+        await admin.access.add_user("ada", roles="admins", certificates="ada")
+        (warning,) = await warnings(cluster)
+        assert "their permissions are not enforced" in warning
+        await admin.access.set_mode("on")
+        assert not (await admin.status(cluster.nodes[0].address)).problems
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "reported"), [("a b c", []), ("a b a", ["a"]), ("a a a", ["a"]), ("a a b b c", []), ("::1 ::1 b", [])]
+)
+def test_a_majority_on_one_host_is_reported(hosts, reported):
+    contacts = {f"n{number}": Contact(f"[{host}]:{number}") for number, host in enumerate(hosts.split())}
+    roster = Mock(directory=Mock(occupants=contacts), contact=lambda contact: contact)
+    table = Mock(layout=Mock(shards=[]), descriptor=lambda group: Mock(replicas=list(contacts)))
+    assert [finding.instance for finding in of_hosts(table, roster)] == reported

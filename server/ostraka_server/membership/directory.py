@@ -5,8 +5,10 @@ version never changes, so nodes may pass it to each other and simply keep the hi
 """
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from enum import IntEnum
+from ipaddress import ip_address
 
 from google.protobuf.message import DecodeError
 
@@ -58,6 +60,14 @@ class Contact:
     client_address: str = ""
     http_address: str = ""
     zone: str = ""
+
+    @property
+    def host(self) -> str:
+        """The host of the replica address. It is empty if that is unknown, or is local, as in a development cluster."""
+        host = self.replica_address.rpartition(":")[0].strip("[]").lower()
+        with suppress(ValueError):
+            return "" if ip_address(host).is_loopback else host
+        return "" if host == "localhost" else host
 
 
 @dataclass(frozen=True, slots=True)

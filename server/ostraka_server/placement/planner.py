@@ -4,7 +4,7 @@ The planner keeps the running moves that are still safe and useful, and then tak
 
 1. `_restore` drops surplus voters, replaces dead or leaving ones, and adds missing ones.
 2. `_follow_request` plans the moves that operators have requested.
-3. `_diversify` spreads the voters of each group over more zones.
+3. `_diversify` spreads the voters of each group over more zones, and then over more hosts.
 4. `_free_space` moves shards away from nodes that are running out of space.
 5. `_balance` evens out the numbers of shards on the nodes.
 
@@ -21,7 +21,7 @@ from math import inf
 from typing import NamedTuple
 
 from ostraka_server.machine.mvcc.stepwise import Steps, finish
-from ostraka_server.membership.directory import NodeId, State
+from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.placement import explanations
 from ostraka_server.placement.moves import PlannedMove, Reason
 from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View
@@ -45,6 +45,7 @@ class _SurplusRank(NamedTuple):
     is_leaving: bool
     is_unreliable: bool
     voters_in_zone: int
+    voters_on_host: int
     lacks_space: bool
     spares_leader_zone: bool
     """Whether the zone that is preferred for leaders keeps a voter, if it has one."""
@@ -58,6 +59,7 @@ class _TargetRank(NamedTuple):
 
     is_discouraged: bool
     voters_in_zone: int
+    voters_on_host: int
     is_neutral_for_leader_zone: bool
     """Whether the node is outside the zone that is preferred for leaders, or that zone has a voter already."""
     has_no_copy: bool
@@ -82,6 +84,15 @@ def plan_in_steps(view: View, horizon: float = inf) -> Steps[list[PlannedMove]]:
     return (yield from _Planner(view, horizon).plan())
 
 
+def _nodes_on_same_host(nodes: Iterable[NodeRecord]) -> dict[NodeId, set[NodeId]]:
+    """Return the other nodes on the same host, for each node that has any."""
+    by_host = defaultdict[str, set[NodeId]](set)
+    for node in nodes:
+        if host := node.contact.host:
+            by_host[host].add(node.id)
+    return {node: shared - {node} for shared in by_host.values() if len(shared) > 1 for node in shared}
+
+
 class _Planner:
     """Applies one move after the other to a model of the cluster, until no step applies."""
 
@@ -94,6 +105,7 @@ class _Planner:
 
         self._active = {node.id for node in view.directory.in_state(State.ACTIVE)}
         self._zone = {node.id: node.contact.zone for node in view.directory.nodes}
+        self._on_same_host = _nodes_on_same_host(view.directory.nodes)
         self._leader_zone = next(iter(view.directory.leader_zones), None)
         """The first preferred zone for leaders, in which each shard should keep a voter."""
         self._name = {node.id: node.name for node in view.directory.nodes}
@@ -222,6 +234,7 @@ class _Planner:
                 is_leaving=node not in self._active,
                 is_unreliable=view.nodes[node].is_drained or node in view.unstable or not group.has_store(node),
                 voters_in_zone=voters_in_zone,
+                voters_on_host=self._count_on_same_host(node, voters),
                 lacks_space=self._spare_bytes[node] < 0,
                 spares_leader_zone=not is_last_in_leader_zone,
                 shards=len(self._shards[node]),
@@ -300,6 +313,8 @@ class _Planner:
         while True:
             planned = len(self._moves)
             self._diversify(unpinned.values())
+            if self._on_same_host:
+                self._separate_hosts(unpinned.values())
             self._free_space(healthy)
             yield from self._balance(unpinned)
             if len(self._moves) == planned:
@@ -333,6 +348,24 @@ class _Planner:
             target = self._best_target(group, voters - {source}, better)
             if target is not None:
                 self._plan_move(group, Reason.ZONES, departing=[source], joining=[target])
+
+    def _separate_hosts(self, groups: Iterable[GroupView]) -> None:
+        """Replace a voter that shares its host with another, if that reduces such pairs and adds none in a zone."""
+        for group in groups:
+            voters = self._voters[group.number]
+            for source in sorted(voters, key=lambda node: (-len(self._shards[node]), node == group.leader, node)):
+                others = voters - {source}
+                zones = self._count_zones(others)
+                better = (
+                    node
+                    for node in self._rebalancing_targets(group)
+                    if self._count_on_same_host(node, others) < self._count_on_same_host(source, others)
+                    and zones[self._zone[node]] <= zones[self._zone[source]]
+                )
+                target = self._best_target(group, others, better)
+                if target is not None:
+                    self._plan_move(group, Reason.ZONES, departing=[source], joining=[target])
+                    break
 
     def _free_space(self, groups: dict[int, GroupView]) -> None:
         """Move the largest shards that fit elsewhere away from each node that has less than twice its reserve free."""
@@ -410,7 +443,7 @@ class _Planner:
         return None
 
     def _best_swap(self, groups: dict[int, GroupView], source: NodeId, target: NodeId) -> _Swap | None:
-        """Choose a shard that can move between two nodes without losing zone diversity.
+        """Choose a shard that can move between two nodes without losing the diversity of zones or hosts.
 
         Preferring the shards that have moved least often gives the shards different sets of voters.
         """
@@ -421,9 +454,16 @@ class _Planner:
             return needs_copy, self._epochs[group.number], moves_leader, group.number
 
         movable = self._movable_to_zone(source, self._zone[target]) - self._shards[target]
+        if target in self._on_same_host:
+            movable = {number for number in movable if not self._crowds_host(number, source, target)}
         held = (groups[number] for number in movable if number in groups and not self._left_recently(number, target))
         group = min((group for group in held if self._can_take(group, target)), key=rank, default=None)
         return None if group is None else _Swap(group, source, target)
+
+    def _crowds_host(self, number: int, source: NodeId, target: NodeId) -> bool:
+        """Return whether a swap would add to the pairs of a group's voters that share a host."""
+        others = self._voters[number] - {source}
+        return self._count_on_same_host(target, others) > self._count_on_same_host(source, others)
 
     def _movable_to_zone(self, source: NodeId, zone: str) -> set[int]:
         """Return the shards of a node that can move to a zone without losing zone diversity or the leaders' zone."""
@@ -473,6 +513,7 @@ class _Planner:
             return _TargetRank(
                 is_discouraged=node in view.unstable or node in view.avoided or self._spare_bytes[node] < 0,
                 voters_in_zone=voters_in_zone,
+                voters_on_host=self._count_on_same_host(node, others),
                 is_neutral_for_leader_zone=self._zone[node] != self._leader_zone or voters_in_zone > 0,
                 has_no_copy=node not in group.replicas,
                 shards=len(self._shards[node]),
@@ -484,6 +525,10 @@ class _Planner:
     def _count_zones(self, nodes: Iterable[NodeId]) -> Counter[str]:
         """Return the number of these nodes in each zone. A node without a zone shares it with no other."""
         return Counter(self._zone[node] for node in nodes if self._zone[node])
+
+    def _count_on_same_host(self, node: NodeId, others: Collection[NodeId]) -> int:
+        """Return how many of the other nodes are on the host of this one."""
+        return sum(other in others for other in self._on_same_host.get(node, ()))
 
     def _why_unusable(self, group: GroupView, node: NodeId) -> str:
         if self._can_take(group, node):

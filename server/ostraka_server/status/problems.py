@@ -5,7 +5,7 @@ To add a problem, add a `Kind`, a check that yields it, an alert and a runbook e
 
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum, auto
 from math import inf
 from typing import NamedTuple
@@ -13,6 +13,8 @@ from typing import NamedTuple
 from ostraka._protocol.health.reports import groups_named
 from ostraka._util.clock import Clock, WallClock
 from ostraka._util.phrases import counted, duration
+from ostraka.v1.access_pb2 import ACCESS_ON
+from ostraka_server.access.source import PolicySource
 from ostraka_server.access.text import show
 from ostraka_server.calls.errors import FREE_SPACE
 from ostraka_server.cluster.split_policy import AUTOMATIC_SHARDS_MAX, WARNING_SHARDS, likely_unit
@@ -89,6 +91,8 @@ class Kind(StrEnum):
     FILES_DELETED = auto()
     CPU_STARVED = auto()
     SHARD_LARGE = auto()
+    MAJORITY_ON_ONE_HOST = auto()
+    ACCESS_NOT_ENFORCED = auto()
 
     def problem(self, message: str, summary: str, instance: bytes | str = "") -> Finding:
         """Build a problem of this kind. Most are warnings, which do not make the cluster degraded."""
@@ -99,6 +103,8 @@ class Kind(StrEnum):
 CLUSTER_WIDE_KINDS = frozenset(
     {
         Kind.MAJORITY_IN_ONE_ZONE,
+        Kind.MAJORITY_ON_ONE_HOST,
+        Kind.ACCESS_NOT_ENFORCED,
         Kind.QUOTA_EXCEEDED,
         Kind.SHARDS_RUNNING_OUT,
         Kind.TOKEN_EXPIRING,
@@ -279,25 +285,55 @@ def of_zones(table: RoutingTable, roster: Roster) -> Iterator[Finding]:
     if len(named_zones) < 2:
         return
 
+    for zone, groups in _majorities(table, zones):
+        yield Kind.MAJORITY_IN_ONE_ZONE.problem(
+            f"The loss of zone {zone} would leave {groups_named(groups)} without a majority. Run nodes in at least "
+            "three zones; `ostraka placement` then shows the moves that spread the replicas.",
+            f"a majority of replicas depended on zone {zone}",
+            instance=zone,
+        )
+
+
+def of_hosts(table: RoutingTable, roster: Roster) -> Iterator[Finding]:
+    """Yield a problem for each host that has several of a group's voters, and whose loss would cost it its majority."""
+    hosts = {name: roster.contact(node).host for name, node in roster.directory.occupants.items()}
+    if len(set(hosts.values())) == len(hosts):
+        return
+
+    for host, groups in _majorities(table, hosts):
+        nodes = ", ".join(sorted(name for name in hosts if hosts[name] == host))
+        yield Kind.MAJORITY_ON_ONE_HOST.problem(
+            f"The nodes {nodes} share the host {host}, whose loss would leave {groups_named(groups)} without a "
+            "majority. Run nodes on at least three hosts; `ostraka placement` then shows the moves that spread the "
+            "replicas.",
+            f"a majority of replicas depended on the host {host}",
+            instance=host,
+        )
+
+
+def _majorities(table: RoutingTable, places: Mapping[str, str]) -> list[tuple[str, list[int]]]:
+    """Return each place without which some groups have no majority, and those groups. `places` has each node's."""
     dependent = defaultdict[str, list[int]](list)
     for group in SYSTEM_GROUP, *(shard.group for shard in table.layout.shards):
         descriptor = table.descriptor(group)
         if descriptor is None:
             continue
 
-        voters_by_zone = Counter(zones.get(voter) for voter in descriptor.replicas)
-        for zone, count in voters_by_zone.items():
+        for place, count in Counter(places.get(voter) for voter in descriptor.replicas).items():
             is_needed_for_majority = 2 * count >= len(descriptor.replicas)
-            # A zone with a single voter does not count, because spreading the replicas could not improve on that.
-            if zone and count > 1 and is_needed_for_majority:
-                dependent[zone].append(group)
+            # A place with a single voter does not count, because spreading the replicas could not improve on that.
+            if place and count > 1 and is_needed_for_majority:
+                dependent[place].append(group)
+    return sorted(dependent.items())
 
-    for zone, groups in sorted(dependent.items()):
-        yield Kind.MAJORITY_IN_ONE_ZONE.problem(
-            f"The loss of zone {zone} would leave {groups_named(groups)} without a majority. Run nodes in at least "
-            "three zones; `ostraka placement` then shows the moves that spread the replicas.",
-            f"a majority of replicas depended on zone {zone}",
-            instance=zone,
+
+def of_access(access: PolicySource) -> Iterator[Finding]:
+    """Yield a problem if the cluster has users, but does not enforce their permissions."""
+    if access.policy.users and access.policy.mode != ACCESS_ON:
+        yield Kind.ACCESS_NOT_ENFORCED.problem(
+            "The cluster has users, but their permissions are not enforced, so each of them can read and change all "
+            "data. Run `ostraka access on` as an admin.",
+            "the permissions of the users were not enforced",
         )
 
 

@@ -50,7 +50,7 @@ def test_the_map_shows_replicas_moves_and_why_a_shard_is_blocked(command: Comman
         "L leader   o replica   x unreachable   + moving in   - moving out   S system group",
         *("", "Under-replicated:", "  shards 2-3: 2 of 3 replicas available"),
         *("", "Moving:", "  shard 1: n3 -> n4, 120.0 of 300.0 MiB, to balance the nodes"),
-        *("", "Planned:", "  1 move to use more zones: the system group"),
+        *("", "Planned:", "  1 move to use more zones or hosts: the system group"),
         *("", "Blocked:", "  shards 2-3: no node has space: add a node"),
     ]
     moves = json.loads(command("placement", "--json").out)["moves"]

@@ -31,7 +31,7 @@ REASONS = {
     ShardMove.DECOMMISSION: "to empty a leaving node",
     ShardMove.SURPLUS: "to drop surplus replicas",
     ShardMove.REQUESTED: "on request",
-    ShardMove.ZONES: "to use more zones",
+    ShardMove.ZONES: "to use more zones or hosts",
     ShardMove.SPACE: "to free disk space",
     ShardMove.BALANCE: "to balance the nodes",
 }
