@@ -27,6 +27,9 @@ x-cluster: &cluster
   OSTRAKA_CLUSTER: compose
   OSTRAKA_MEMBERS: n1=n1:7501/n1:7401, n2=n2:7501/n2:7401, n3=n3:7501/n3:7401
   OSTRAKA_PLACEMENT_ADMIT: auto # A node whose volume was removed rejoins as its own replacement.
+  # The command line in these containers acts as the admin.
+  OSTRAKA_CERT: /etc/ostraka/certs/admin.crt
+  OSTRAKA_KEY: /etc/ostraka/certs/admin.key
 
 services:
   # Issues new certificates on each `up`, which running nodes reload automatically. The CA keys stay in a separate volume.
@@ -42,8 +45,8 @@ services:
     command:
       - |
         cd /var/lib/ostraka
-        ostraka certs . --node tls=n1,n2,n3 --client client
-        cp ca.crt client-ca.crt tls.crt tls.key client.crt client.key /etc/ostraka/certs
+        ostraka certs . --node tls=n1,n2,n3 --client admin --client client
+        cp ca.crt client-ca.crt tls.crt tls.key admin.crt admin.key client.crt client.key /etc/ostraka/certs
         chmod a+r /etc/ostraka/certs/client.key
     volumes: [authorities:/var/lib/ostraka, certs:/etc/ostraka/certs]
 

@@ -130,6 +130,8 @@ setup:
   # Runs a Job after each installation and upgrade. It forms the cluster once, replaces outdated pods one at a time,
   # and applies `access` and `etcd`. Without the Job, you do all that by hand, as with the plain manifests.
   enabled: true
+  # With false, the Job never forms an empty cluster, and waits until `ostraka restore` has formed one from a backup.
+  init: true
   # How long the Job waits for one step, such as the restart of a pod.
   timeoutSeconds: 600
 

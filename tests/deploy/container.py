@@ -90,7 +90,11 @@ class Container:
         ]
         mounts = [Mount("/tmp", writable=self.builds)]
         if not self.builds:
-            mounts += [Mount(f"/{path}", self.layer / path, writable=False) for path in _added(self.layer)]
+            for path in _added(self.layer):
+                if (self.layer / path).is_symlink():  # A mount would follow the link outside the container.
+                    lines.append(shlex.join(["cp", "--no-dereference", str(self.layer / path), f"/mnt/root/{path}"]))
+                else:
+                    mounts.append(Mount(f"/{path}", self.layer / path, writable=False))
         if self.host:
             mounts.append(Mount("/etc/hosts", self.host.names_file, writable=False))
         for mount in (*mounts, *self.mounts):

@@ -27,6 +27,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "backups", "AWS_SECRET_ACCESS_KEY": "not-a-secret"}
 OLD = [f"ostraka-2020010{day}T030000Z.db" for day in (1, 2)]
 OF_LOST_CLUSTER = "ostraka-20190101T030000Z.db"
+FORM = "ostraka init --timeout 60; ostraka user add backup --permissions backup --certificate backup"
 READY = ("python", "/opt/ostraka/healthcheck.py", "/readyz")
 
 
@@ -77,7 +78,7 @@ def test_a_backup_counts_once_it_is_uploaded_and_restores_a_lost_cluster(image: 
         async def is_listening() -> bool:
             return backup.run("curl", "--silent", "--insecure", "https://s3").returncode == 0
 
-        with serving([Node(node, pods.command(), node, READY)], node, "ostraka init --timeout 60"):
+        with serving([Node(node, pods.command(), node, READY)], node, FORM):
             asyncio.run(until(is_listening, "the S3 server has started"))
             wrong = replace(backup, environment={**backup.environment, "RCLONE_CONFIG_S3_SECRET_ACCESS_KEY": "wrong"})
             failed = wrong.run(*back_up)
@@ -96,7 +97,7 @@ def test_a_backup_counts_once_it_is_uploaded_and_restores_a_lost_cluster(image: 
 
         shutil.rmtree(tmp_path / "claims")
         node, restoring = pods.container(pod, host), pods.backup_container(shell["template"], host)
-        with serving([Node(node, pods.command(), node, READY)], node, "ostraka init --timeout 60"):
+        with serving([Node(node, pods.command(), node, READY)], node, FORM):
             node.output("ostraka", "del", "greeting")  # Only an empty cluster can be restored.
             (download,) = documented("Restore in Kubernetes", "sh")
             restoring.output("sh", "-euc", re.sub(r"ostraka-[-\w]+\.db", new, download))

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -179,3 +180,12 @@ def test_the_users_follow_the_values_and_other_users_stay(jobs) -> None:
         certificates = {user.name: list(user.certificates) for user in client.access.policy().users}
         assert (certificates["shop"], certificates["backup"]) == ([], ["backup"])
         assert "chart-reports" not in {role.name for role in client.access.policy().roles}
+
+
+@pytest.mark.parametrize(("init", "modes"), [(True, ["audit"]), (False, [])])
+def test_the_cluster_is_formed_in_its_mode_unless_it_is_to_be_restored(jobs, api: FakeApi, init, modes) -> None:
+    api.namespace = "shop"
+    setup = jobs.configure.Setup(api, "shop", "run", {"mode": "audit", "users": []}, {}, None, 1, init)
+    client = MagicMock()
+    setup._form(client)
+    assert [call.kwargs["access"] for call in client.init_cluster.call_args_list] == modes

@@ -96,7 +96,7 @@ def test_pods_are_scraped_and_backed_up_with_access_control_on(image: Image, tmp
 
             assert "lacks the permission admin" in job.run("ostraka", "user", "remove", "admin").stderr
             assert "backup" in shell.output("ostraka", "user", "list"), "a restore needs an admin"
-            containers[0].output("ostraka", "role", "grant", "backups", "admin")
+            containers[0].output("ostraka", "role", "grant", "backup", "admin")
             job.output("ostraka", "user", "remove", "admin")
             assert containers[0].run("ostraka", "user", "list").returncode != 0
             ((secret, key),) = re.findall(r"create secret generic (\S+) --from-file (\S+)=", README)

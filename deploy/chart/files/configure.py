@@ -104,7 +104,15 @@ class Setup:
     """One run of the Job. Its methods raise NotNow if a step times out, and Permanent if the cluster rejects it."""
 
     def __init__(
-        self, api: Api, name: str, run: str, access: Any, etcd: Any, leader_zones: list[str] | None, timeout_s: float
+        self,
+        api: Api,
+        name: str,
+        run: str,
+        access: Any,
+        etcd: Any,
+        leader_zones: list[str] | None,
+        timeout_s: float,
+        init: bool,
     ) -> None:
         self._api = api
         self._name = name
@@ -113,6 +121,7 @@ class Setup:
         self._etcd = etcd
         self._leader_zones = leader_zones
         self._timeout_s = timeout_s
+        self._init = init
         self._stateful_set = StatefulSetInCluster(api, name, run)
 
     def run(self) -> None:
@@ -141,6 +150,9 @@ class Setup:
             self._step("Applying the value preferLeaders", lambda client: prefer_leaders(client, zones))
 
     def _form(self, client: Client) -> None:
+        if not self._init:  # The forming is still recorded, so that no later Job comes before the restore either.
+            print("Waiting for `ostraka restore`, because setup.init is false", flush=True)
+            return
         client.init_cluster(access=self._access["mode"])
         apply_access(client, **self._access)  # A pod that stays pending must not leave the applications without users.
 

@@ -1,6 +1,6 @@
 {{- $name := include "ostraka.name" . -}}
 {{- if .Values.setup.enabled -}}
-{{- $plan := dict "name" $name "run" (include "ostraka.run" .) "access" .Values.access "etcd" .Values.etcd "leader_zones" .Values.preferLeaders "timeout_s" .Values.setup.timeoutSeconds -}}
+{{- $plan := dict "name" $name "run" (include "ostraka.run" .) "access" .Values.access "etcd" .Values.etcd "leader_zones" .Values.preferLeaders "timeout_s" .Values.setup.timeoutSeconds "init" (ne (toString .Values.setup.init) "false") -}}
 # This is not a hook. A hook would run only after the pods are ready, which they are only after this Job has formed the cluster.
 apiVersion: batch/v1
 kind: Job
