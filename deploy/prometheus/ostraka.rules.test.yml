@@ -396,6 +396,8 @@ tests:
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="limit_reached"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="clock_offset"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="majority_in_one_zone"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="majority_on_one_host"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="access_not_enforced"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="not_catching_up"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="shards_running_out"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="shard_large"}', values: "0x9 1x70"}
@@ -416,6 +418,8 @@ tests:
           - {labels: '{alertname="OstrakaLimitReached"}', value: 1}
           - {labels: '{alertname="OstrakaClockOffset"}', value: 1}
           - {labels: '{alertname="OstrakaMajorityInOneZone"}', value: 1}
+          - {labels: '{alertname="OstrakaMajorityOnOneHost"}', value: 1}
+          - {labels: '{alertname="OstrakaAccessNotEnforced"}', value: 1}
           - {labels: '{alertname="OstrakaNotCatchingUp"}', value: 1}
           - {labels: '{alertname="OstrakaShardsRunningOut"}', value: 1}
           - {labels: '{alertname="OstrakaShardLarge"}', value: 1}

@@ -476,6 +476,16 @@ groups:
           description: "`ostraka health` names the zone and the shards. Run nodes in at least three zones."
           runbook: "docs/operate/runbook.md#ostrakamajorityinonezone"
 
+      - alert: OstrakaMajorityOnOneHost
+        expr: max by (job) (ostraka_problem{kind="majority_on_one_host"}) == 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The loss of one host would cost {{ $labels.job }} a quorum"
+          description: "`ostraka health` names the host and the shards. Run nodes on at least three hosts."
+          runbook: "docs/operate/runbook.md#ostrakamajorityononehost"
+
       - alert: OstrakaNotCatchingUp
         expr: ostraka_problem{kind="not_catching_up"} == 1
         for: 5m
@@ -653,6 +663,16 @@ groups:
           summary: "{{ $labels.job }} keeps denying requests, currently {{ $value | humanize }} per second"
           description: "An application lacks a permission or a valid token, or someone is probing the cluster. The audit log names the caller."
           runbook: "docs/operate/runbook.md#ostrakaaccessdenials"
+
+      - alert: OstrakaAccessNotEnforced
+        expr: max by (job) (ostraka_problem{kind="access_not_enforced"}) == 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has users, but does not enforce their permissions"
+          description: "Every user can read and change all data. Run `ostraka access on`."
+          runbook: "docs/operate/runbook.md#ostrakaaccessnotenforced"
 
       - alert: OstrakaTokenExpiring
         expr: >-

@@ -79,9 +79,7 @@ def test_a_stranger_may_call_only_what_needs_no_credentials(new_guard: Any, mode
 
 
 @pytest.mark.parametrize("mode", [ACCESS_OFF, ACCESS_AUDIT])
-@pytest.mark.parametrize(
-    "known", [remote(SHOP), remote(EMERGENCY), remote(is_local=True), remote(has_certificate=True)]
-)
+@pytest.mark.parametrize("known", [remote(SHOP), remote(EMERGENCY), remote(has_certificate=True)])
 def test_a_known_caller_may_call_everything(new_guard: Any, mode: Any, known: Credentials) -> None:
     assert rejected_rpcs(new_guard(DEFAULT, mode), known) == set()
 
@@ -91,10 +89,13 @@ def test_a_stranger_is_rejected_at_the_only_port_that_other_hosts_can_reach(new_
     local = Config(cluster="c", node="n1", data_dir=Path("n1"), join=DEFAULT.join, tls=TLS)
     guard = new_guard(replace(local, **{setting: Address("db1", 2)}))
     assert get(guard, "/data", "", REMOTE).split()[1] == b"401"
-    assert get(guard, "/data", "", LOCAL).split()[1] == b"200"
-    if setting not in ("listen_replica", "listen_http"):  # These two ports serve no RPCs to clients.
-        assert rejected_rpcs(guard, remote()) == rejected_rpcs(new_guard(DEFAULT), remote())
+    if setting in ("listen_replica", "listen_http"):  # These two ports serve no RPCs to clients.
+        assert get(guard, "/data", "", LOCAL).split()[1] == b"200"
         assert not rejected_rpcs(guard, remote(is_local=True))
+    else:  # A local caller may be a proxy.
+        assert get(guard, "/data", "", LOCAL).split()[1] == b"401"
+        private = rejected_rpcs(new_guard(DEFAULT), remote())
+        assert rejected_rpcs(guard, remote()) == rejected_rpcs(guard, remote(is_local=True)) == private
 
 
 def test_the_error_names_the_remedies(new_guard: Any) -> None:
@@ -165,7 +166,7 @@ def test_a_stream_ends_with_the_token_without_which_its_caller_is_a_stranger(
 
     assert outcomes() == [None] * 4
     guard.source.policy = Policy(2, mode, {"shop": User(name="shop")}, {})
-    assert outcomes() == [None if is_local else Status.UNAUTHENTICATED] * 4
+    assert outcomes() == [Status.UNAUTHENTICATED] * 4
 
 
 LOCAL = {"peername": ("127.0.0.1", 5000), "ssl_object": object()}
@@ -189,7 +190,7 @@ def get(guard: Guard, path: str, token: str, connection: dict[str, Any]) -> byte
 @pytest.mark.parametrize(
     ("config", "token", "connection", "is_served"),
     [
-        (DEFAULT, "", LOCAL, True),
+        (DEFAULT, "", LOCAL, False),
         (DEFAULT, "", REMOTE, False),
         (DEFAULT, UNKNOWN, REMOTE, False),
         (DEFAULT, SHOP, REMOTE, True),

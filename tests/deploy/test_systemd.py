@@ -12,7 +12,7 @@ from string import Template
 
 import pytest
 
-from tests.deploy import node_toml, systemd
+from tests.deploy import systemd
 from tests.deploy.cluster import Node, serving
 from tests.deploy.container import Container, Mount
 from tests.deploy.hosts import Host, network
@@ -44,12 +44,13 @@ class Server:
     layer: Path
     checkout: Mount
     user: str
-    configure: str
-    """The commands that differ between servers, as written for n1."""
+    copy: str
+    """The command that copies the files of n1 to db1."""
+    start: str
     validate: str
     form: str
-    """The steps that set up the operator's shell, form the cluster and check it."""
-    turn_on_access_control: str
+    """The step that sets up the operator's shell, forms the cluster and checks it."""
+    add_users: str
 
 
 @pytest.mark.parametrize("unit", [systemd.FILE, systemd.BACKUP, systemd.FOLLOW], ids=lambda unit: unit.name)
@@ -58,6 +59,11 @@ def test_a_service_has_a_low_exposure_score(unit: Path) -> None:
     exposure = re.search(r"Overall exposure level for \S+: ([\d.]+)", report)
     assert exposure
     assert float(exposure[1]) <= EXPOSURE_MAX
+
+
+def test_at_most_ten_commands_follow_the_installation() -> None:
+    _, *steps, _ = _documented_commands("Servers")
+    assert len("".join(steps).splitlines()) <= 10
 
 
 def test_servers_form_a_cluster_and_make_no_forbidden_system_call(tmp_path: Path) -> None:
@@ -76,9 +82,12 @@ def test_servers_form_a_cluster_and_make_no_forbidden_system_call(tmp_path: Path
             for name, host in zip(SERVERS, hosts, strict=True)
         ]
         nodes[0] = replace(nodes[0], start=[*systemd.tracing(), *start])
-        with serving(nodes, client, f"cd /checkout; {server.form}"):
-            turned_on = client.run("sh", "-euc", f"cd /checkout; {server.form}{server.turn_on_access_control}")
-            assert (turned_on.returncode, turned_on.stderr) == (0, "")
+        admin = {name: value.replace("/shop.", "/admin.") for name, value in CLIENT.items()}
+        with serving(nodes, replace(client, environment=admin), f"cd /checkout; {server.form}"):
+            assert client.run("ostraka", "get", "shop/greeting").returncode == 4, "the application has no user yet"
+            added = client.run("sh", "-euc", f"cd /checkout; {server.form}{server.add_users}")
+            assert (added.returncode, added.stderr) == (0, "")
+            assert "warning" not in added.stdout
             client.output("ostraka", "put", "shop/greeting", "hello")
             assert "shop" in client.run("ostraka", "get", "greeting").stderr
             client.output(*_ready(hosts[2].name))
@@ -118,20 +127,15 @@ def test_the_calls_through_ctypes_work_if_writable_code_is_denied(tmp_path: Path
 
 def _set_up(directory: Path) -> Server:
     """Set up a server with the commands in deploy/README.md."""
-    install, certs, configure, validate, start, form, check, token, install_token, turn_on = _documented_commands(
-        "Servers"
-    )
+    install, certs, copy, start, form, add_users, validate = _documented_commands("Servers")
     install_backup, *_ = _documented_commands("Backups with systemd")
-    assert start.startswith("systemctl "), "the skipped step must be the one that needs a running systemd"
     layer = directory / "layer"
     layer.mkdir()
     layer.chmod(0o755)
     checkout = Mount("/checkout", export(directory / "checkout"))
     machine = installer(layer, {"PATH": PATH}, checkout)
-    machine.output("sh", "-euc", f"cd /checkout; {install}{certs}{token}{install_backup}")
-    return Server(
-        layer, checkout, _user(layer, systemd.FILE), configure + install_token, validate, form + check, turn_on
-    )
+    machine.output("sh", "-euc", f"cd /checkout; {install}{certs}{install_backup}")
+    return Server(layer, checkout, _user(layer, systemd.FILE), copy, start, validate, form, add_users)
 
 
 def _documented_commands(heading: str) -> list[str]:
@@ -221,8 +225,10 @@ def _machine(server: Server, directory: Path, name: str, host: Host) -> Containe
     os.chown(state, *map(int, server.user.split(":")))
     mounts = [server.checkout, Mount("/etc/ostraka", etc)]
     configuring = Container(server.layer, {"PATH": PATH}, mounts=mounts, builds=True)
-    configuring.output("sh", "-euc", f"cd /checkout; {server.configure.replace('n1', name)}")
-    (etc / "node.toml").write_text(_configuration(name))
+    # There is no SSH server, and no running systemd.
+    stand_ins = f'scp() {{ cp $(echo "$@" | sed s/root@{host.name}://); }}; systemctl() {{ :; }}'
+    copy = server.copy.replace("n1", name).replace("db1", host.name)
+    configuring.output("sh", "-euc", f"cd /checkout; {stand_ins}; {copy}{server.start}")
     assert "is valid" in configuring.output("sh", "-euc", server.validate)
     mounts = [
         Mount("/etc/ostraka", etc, writable=False),
@@ -231,10 +237,3 @@ def _machine(server: Server, directory: Path, name: str, host: Host) -> Containe
         Mount(systemd.TRACE, directory / "trace"),
     ]
     return Container(server.layer, {"PATH": PATH}, server.user, mounts, host)
-
-
-def _configuration(name: str) -> str:
-    """Return the example configuration, which is written for n1, adapted to the given node."""
-    text = node_toml.FILE.read_text().replace('node = "n1"', f'node = "{name}"', 1)
-    text = text.replace("/etc/ostraka/n1.", f"/etc/ostraka/{name}.")
-    return re.sub(r'^(advertise_\w+ = ")db1', rf"\g<1>{SERVERS[name]}", text, flags=re.MULTILINE)

@@ -3,7 +3,7 @@
 
 CONFIG=/etc/ostraka/node.toml
 FOLLOWED=/var/lib/ostraka-backup-follow
-eval "$(block 'export PATH' | grep ^export)"
+eval "$(block 'ostraka init' | grep ^export)"
 export OSTRAKA_TIMEOUT=120 SYSTEMD_PAGER=
 
 has() { [ "$(systemctl show "$1" --property "${2%%=*}")" = "$2" ]; }
@@ -16,20 +16,16 @@ set_variables() { printf '[Service]\nEnvironment=%s\n' "${*:2}" | systemctl edit
 
 install_and_form() {
   systemctl --version
-  guide 'certs certs --node n1=db1'
-  guide 'deploy/node.toml certs/ca.crt'
-  sed -i -z -E 's/, "db[23]:7501"//g; s/\[\[members\]\]\nnode = "n[23]"\n[^\n]*\n[^\n]*\n//g' $CONFIG
-  guide 'node.toml --check'
+  eval "$(block 'certs certs --cluster' | sed -E 's/ --node n[23]=db[23]//g')"
+  eval "$(block 'scp certs/n1' | sed 's/^scp/cp/; s/root@db1://')"
   guide $'enable --now ostraka\n'
+  guide 'node.toml --check'
   eventually is_listening
-  guide 'export PATH'
-  guide 'ostraka health --wait 1min'
+  guide 'ostraka init'
 }
 
-turn_on_access_control() {
-  guide '> certs/admin.token'
-  guide 'certs/admin.token /etc/ostraka/'
-  guide 'ostraka access on'
+add_the_users() {
+  guide 'user add shop'
 }
 
 restart_after_a_crash() {
@@ -114,7 +110,7 @@ sync
 case $(wc -l </srv/boots) in
 1)
   step install_and_form
-  step turn_on_access_control
+  step add_the_users
   step restart_after_a_crash
   step back_up_and_upload
   step back_up_continuously

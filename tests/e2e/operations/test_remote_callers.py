@@ -121,16 +121,15 @@ def test_a_cluster_is_set_up_with_tokens_and_never_serves_a_stranger(site: Site,
 
     assert "tls.client_ca" in site.ostraka(f"{stranger} init --timeout 60", Exit.REFUSED)
     operator = f"{stranger} --token-file {emergency}"
-    site.ostraka(f"{operator} init --timeout 60")
-    site.ostraka(f"{operator} health --wait 60s")
-    for command in "role grant admins admin", "user add ada --role admins", f"token create ada --output {ada}":
-        site.ostraka(f"{operator} {command}")
+    assert "access control is on" in site.ostraka(f"{operator} init --timeout 60 --output {ada}")
+    assert "nothing was changed" in site.ostraka(f"{operator} init --output {ada}")
+    site.ostraka(f"{stranger} --token-file {ada} health --wait 60s")
 
     for mode in "audit", "on", "off":
         site.ostraka(f"{stranger} --token-file {ada} access {mode}")
         site.ostraka(f"{stranger} --token-file {ada} put key {mode}")
         site.ostraka(f"{stranger} get key", Exit.REFUSED)
-    assert site.ostraka(f"{stranger} --endpoints 127.0.0.1:7401 members")
+    site.ostraka(f"{stranger} --endpoints 127.0.0.1:7401 members", Exit.REFUSED)  # It could be a proxy.
 
     trust = "--cacert", f"{certs}/ca.crt"
     assert [site.http_status(f"9401/{path}", *trust) for path in ("status.json", "metrics", "readyz")] == [
@@ -147,11 +146,9 @@ def test_users_with_tokens_replace_a_node_that_has_lost_its_data(site: Site, cer
     for number in 1, 2, 3:
         site.start(number)
     founder = f"--ca {certs}/ca.crt --token-file {emergency}"
-    for command in "init --timeout 60", "health --wait 60s", "role grant admins admin", "user add ada --role admins":
+    for command in f"init --timeout 60 --output {ada}", "health --wait 60s":
         site.ostraka(f"{founder} {command}")
-    site.ostraka(f"{founder} token create ada --output {ada}")
     operator = f"--ca {certs}/ca.crt --token-file {ada} --endpoints {HOST}:7401,{HOST}:7402,{HOST}:7403 --timeout 30"
-    site.ostraka(f"{operator} access on")
 
     site.stop(1)
     shutil.rmtree(site.directory / "n1")
@@ -173,7 +170,7 @@ def test_access_off_locks_out_no_client_of_etcd_that_has_a_password(site: Site, 
     site.configure(1, f'access.admin_token_file = "{emergency}"\n{tls_settings(certs)}')
     site.start(1)
     operator = f"--ca {certs}/ca.crt --token-file {emergency}"
-    for command in "init --timeout 60", "health --wait 60s", "etcd enable --prefix etcd/":
+    for command in "init --access off --timeout 60", "health --wait 60s", "etcd enable --prefix etcd/":
         site.ostraka(f"{operator} {command}")
 
     etcdctl = *site.inside, tool("etcdctl"), "--endpoints", f"https://{HOST}:2371", "--cacert", f"{certs}/ca.crt"
@@ -181,6 +178,19 @@ def test_access_off_locks_out_no_client_of_etcd_that_has_a_password(site: Site, 
     assert output(*etcdctl, "--user", "shop:secret", "put", "key", "value").strip() == "OK"
     assert "invalid user ID or password" in run(*etcdctl, "--user", "shop:wrong", "get", "key").stderr
     assert "user name is empty" in run(*etcdctl, "get", "key").stderr
+
+
+def test_the_certificate_of_a_node_gets_a_token_and_does_not_become_a_user(site: Site, certs: Path) -> None:
+    site.configure(1, f'{tls_settings(certs)}client_ca = "{certs}/client-ca.crt"\n')
+    site.start(1)
+    as_node = f"--ca {certs}/ca.crt --cert {certs}/nodes.crt --key {certs}/nodes.key"
+    token = site.directory / "first.token"
+
+    site.ostraka(f"{as_node} init --timeout 60 --output {site.directory}/missing/first.token", Exit.USAGE)
+    assert "formed cluster" in site.ostraka(f"{as_node} init --timeout 60 --output {token}")
+    assert "identifies the admin 'admin'" in site.ostraka(f"{as_node} init --output {token}")
+    site.ostraka(f"{as_node} get key", Exit.REFUSED)
+    site.ostraka(f"{as_node} --token-file {token} put key value")
 
 
 def test_the_http_port_shows_names_only_with_a_client_certificate(site: Site, certs: Path) -> None:
