@@ -1,7 +1,11 @@
 """A lease depends only on the shards that it needs after a split, and every way to hold it keeps working."""
 
+from unittest.mock import patch
+
 import pytest
 
+from ostraka._core.calls.discovery import Discovery
+from ostraka.txn import Put
 from ostraka_server.calls import lease_responses
 from tests.simulation.stack.helpers.upgrades import until_upgraded
 from tests.simulation.stack.simulator.cluster import run
@@ -42,6 +46,33 @@ def test_a_holder_attaches_keys_in_the_half_that_has_dropped_its_lease(near):
             await client.put("y", "", lease=lease)
             await cluster.sleep(2 * TTL_S)
             assert not lease.lost and await client.count() == 2
+        assert await client.count() == 0
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize(("near", "keys"), [("a", "yz"), ("x", "bc"), ("a", "bz")])
+@pytest.mark.parametrize("by_id", [False, True])
+def test_a_put_finds_a_live_lease_although_a_node_reports_the_layout_from_before_the_split(by_id, near, keys):
+    async def scenario(cluster):
+        await until_upgraded(cluster)
+        client, other, operator = cluster.client(), cluster.client(), cluster.client()
+        async with client.lease(60, near=near) as lease:
+            await client.put(near, "", lease=lease)
+            await other.get(near)
+            outdated = await client.shards()
+            current_from = cluster.now + 2
+
+            async def lagging(discovery, address):
+                return outdated if cluster.now < current_from else await shards_at(discovery, address)
+
+            shards_at = Discovery._shards_at
+            with patch.object(Discovery, "_shards_at", lagging):
+                await operator.split("m")
+                assert cluster.now < current_from
+                writer, reference = (other, lease.id) if by_id else (client, lease)
+                await writer.txn(then=[Put(key, "", lease=reference) for key in keys])
+            assert await client.count() == 3
         assert await client.count() == 0
 
     run(scenario, size=1)

@@ -425,11 +425,12 @@ class LeaseProtocol:
         leased: Sequence[tuple[bytes, LeaseRef]],
         write: Callable[[], Awaitable[Reply]],
         copy: Callable[[LeaseRef, Mapping[int, bytes]], Awaitable[bool]],
+        refresh: Callable[[], Awaitable[None]] | None = None,
     ) -> Reply:
         """Execute a write that attaches keys to leases, and copy the leases to the shards that lack them.
 
         `leased` lists each key with its lease. The argument `copy` receives a lease and one key for each shard, and
-        must call the method `copy` or `copy_by_id`.
+        must call the method `copy` or `copy_by_id`. `refresh` replaces `Shards.refresh`, if that can miss a split.
         """
         shards = self._shards
         # This is the layout for which the leases were last copied. It begins as a single shard, which needs no copies.
@@ -440,7 +441,7 @@ class LeaseProtocol:
             except NoSuchLease:
                 # Copying again can help only if a split has moved a key since the last time.
                 if starts == shards.starts():
-                    await shards.refresh()
+                    await (refresh or shards.refresh)()
                 if starts == shards.starts():
                     raise
 

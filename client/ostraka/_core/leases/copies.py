@@ -22,7 +22,7 @@ from ostraka._protocol.scatter import scatter
 from ostraka._util.clock import Clock
 from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RenewResponse
+from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse
 
 SHORTEST_TTL_MS: Final = 100
 """The minimum TTL of a lease that the nodes accept."""
@@ -128,7 +128,35 @@ class LeaseCall:
 
         In `leased`, a lease that was granted elsewhere is given by its id. `write` takes its timeout as an argument.
         """
-        return await self._protocol.put(leased, lambda: write(self._shards.next_timeout()), self._copy)
+        return await self._protocol.put(
+            leased, lambda: write(self._shards.next_timeout()), self._copy, partial(self._locate, leased)
+        )
+
+    async def _locate(self, leased: Sequence[tuple[bytes, HeldLease | int]]) -> None:
+        """Wait until the layout has every split that has moved one of these keys or leases.
+
+        A refresh is not enough, because it may come from a node that lags. A split moves the upper half of a shard, so
+        a read at the highest key in each known shard reveals it.
+        """
+        shards = self._shards
+        await shards.refresh()
+
+        places = list[tuple[bytes, int]]()
+        for lease in dict.fromkeys(lease for _, lease in leased):
+            if isinstance(lease, HeldLease):
+                lease_id, keys = lease.id, [lease.key]
+            else:
+                lease_id, keys = lease, list(await self._protocol.find(lease))
+            keys += (key for key, attached in leased if attached == lease)
+            places += ((key, lease_id) for key in keys)
+        highest = {shards.shard_of(key): (key, lease_id) for key, lease_id in sorted(places)}
+
+        async def read(place: tuple[bytes, int]) -> None:
+            key, lease_id = place
+            reply = await shards.read(Command(leases=LeasesRequest(key=key, lease=lease_id)), key)
+            await shards.key_in(reply.leases.header.shard)
+
+        await scatter(read, highest.values)
 
     async def _copy(self, lease: HeldLease | int, keys: Mapping[int, bytes]) -> bool:
         """Copy a lease to the shards of `keys`. Return False if the lease has ended."""
