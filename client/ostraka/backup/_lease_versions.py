@@ -100,3 +100,10 @@ def record(connection: sqlite3.Connection, cut: int, time_ms: int) -> None:
         FROM listed WHERE NOT {has_current_row}""",
         parameters,
     )
+
+
+def leased_keys(connection: sqlite3.Connection, keys: Iterable[bytes]) -> set[bytes]:
+    """Return those of the keys whose last version in the backup has a lease."""
+    select = """SELECT lease, cut FROM kv WHERE key = :key
+        UNION ALL SELECT lease, cut FROM history WHERE key = :key ORDER BY cut DESC LIMIT 1"""
+    return {key for key in keys for lease, _ in connection.execute(select, {"key": key}) if lease is not None}

@@ -269,8 +269,15 @@ class BackupReader:
 
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
-        """Provide a read-only connection in a transaction. No cut can be appended until the `with` block ends."""
+        """Provide a read-only connection in a transaction. No cut can be appended until the `with` block ends.
+
+        A nested block belongs to the transaction of the outer one.
+        """
         with self._lock, explained(self.name, "read"):
+            if self._connection.in_transaction:
+                yield self._connection
+                return
+
             self._begin()
             try:
                 yield self._connection

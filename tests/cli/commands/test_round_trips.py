@@ -31,8 +31,8 @@ SKIPPED = "that would have held a job"
 UNKNOWN = "unknown expiry: shop/leased"
 LEFT_OUT = "Left out 4 jobs"
 QUEUES = "--prefix _recipes/queue/shop%2F"
-QUERY = "backup query {backup} \"select key, value from kv_text where key glob 'shop/*' and lease is null%s\""
-TEXT_QUERY = QUERY % " and key != 'shop/binary'"
+QUERY = "backup query {backup} \"select key, value from kv_text where key glob 'shop/*'%s\""
+TEXT_QUERY = QUERY % " and key != 'shop/binary' and lease is null"
 
 
 class Trip(NamedTuple):
@@ -64,9 +64,11 @@ TRIPS = [
     Trip("", "load", EVERYTHING),
     Trip("", "load --prefix shop/", KEYS, (LEFT_OUT, QUEUES)),
     Trip("", f"load {QUEUES}", QUEUE),
-    Trip(f"{QUERY % ''} --json", "load", KEYS - EXPIRING),
+    Trip(f"{QUERY % ''} --json", "load", KEYS - EXPIRING, (UNKNOWN,), code=8),
     Trip(f"{TEXT_QUERY} --csv --raw", "load", PLAIN),
-    Trip(f"{QUERY % ''} --csv --raw", "load", set(), ("the byte 0xff", "nothing was loaded"), code=2),
+    Trip(
+        f"{QUERY % ''} --csv --raw", "load", set(), ("lease of 2 keys", "the byte 0xff", "nothing was loaded"), code=2
+    ),
 ]
 
 

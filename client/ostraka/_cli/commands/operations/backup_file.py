@@ -25,7 +25,7 @@ from ostraka._cli.backup_input import (
     verify_with_progress,
     warn_if_stale,
 )
-from ostraka._cli.formats.records import text_field, text_fields
+from ostraka._cli.formats.records import METADATA_FIELDS, TTL_FIELD, UNKNOWN_TTL, text_field, text_fields
 from ostraka._cli.output import phrases
 from ostraka._cli.output.console import printable, warn, write, write_json, write_table
 from ostraka._cli.output.phrases import counted
@@ -36,6 +36,7 @@ from ostraka._util.clock import SystemWallClock
 from ostraka._util.unix_time import timestamp
 from ostraka.backup.errors import BackupDamaged, BackupFileError
 from ostraka.v1.common_pb2 import Position as Wire
+lazy from ostraka.backup._lease_versions import leased_keys
 lazy from ostraka.backup.model import Cut
 lazy from ostraka.backup.query import InvalidQuery, Page, Value
 lazy from ostraka.backup.query import query as run_query
@@ -209,8 +210,11 @@ def query(
     With --json, each row is one line, and data that is not valid UTF-8 is encoded in base64 under NAME_base64. With
     --csv, text that starts with =, +, - or @ gets a leading apostrophe unless it is a number, so that a spreadsheet
     does not run it as a formula. A warning counts those cells. If a program such as `ostraka load` reads the output,
-    add --raw, or use --json, which also preserves binary data. A result does not record when its keys expire, so copy
-    such keys with `ostraka load FILE --prefix PREFIX` instead.
+    add --raw, or use --json, which also preserves binary data.
+
+    In a result that `ostraka load` accepts, --json marks each key that has a TTL or a lease with "ttl_ms":"unknown", so
+    that a load does not make it permanent. CSV cannot mark them, so a warning counts them. To copy such keys with their
+    expiry, use `ostraka load FILE --prefix PREFIX`.
 
     \b
     Examples:
@@ -230,9 +234,9 @@ def query(
                 verify_with_progress(backup)
             with closing(run_query(backup, sql, dict(parameters), verify=not no_verify)) as pages:
                 if as_csv:
-                    _write_csv(pages, raw=raw)
+                    _write_csv(backup, pages, raw=raw)
                 elif session.json:
-                    _write_json_lines(pages)
+                    _write_json_lines(backup, pages)
                 else:
                     _write_tables(pages)
         except InvalidQuery as error:
@@ -255,9 +259,21 @@ def _escaped(value: Value) -> object:
     return "" if value is None else value
 
 
-def _write_csv(pages: Iterator[Page], *, raw: bool) -> None:
+def _find_expiring(backup: BackupReader, page: Page) -> list[bool]:
+    """Return for each row whether `ostraka load` would take it for a key that has a TTL or a lease in the backup."""
+    if not {"key", "value"} <= set(page.columns) <= {"key", "value", *METADATA_FIELDS}:
+        return [False] * len(page.rows)
+
+    keys = [row[page.columns.index("key")] for row in page.rows]
+    with backup.transaction() as connection:
+        leased = leased_keys(connection, (key for key in keys if isinstance(key, bytes)))
+    return [key in leased for key in keys]
+
+
+def _write_csv(backup: BackupReader, pages: Iterator[Page], *, raw: bool) -> None:
     is_terminal = sys.stdout.isatty()
     marked_cells = 0
+    expiring_keys = 0
 
     def cell(value: Value) -> object:
         nonlocal marked_cells
@@ -269,12 +285,13 @@ def _write_csv(pages: Iterator[Page], *, raw: bool) -> None:
         marked_cells += 1
         return f"'{text}"
 
-    for number, (columns, rows) in enumerate(pages):
+    for number, page in enumerate(pages):
+        expiring_keys += sum(_find_expiring(backup, page))
         text = io.StringIO()
         writer = csv.writer(text)
         if number == 0:
-            writer.writerow(cell(name.encode()) for name in columns)
-        writer.writerows(map(cell, row) for row in rows)
+            writer.writerow(cell(name.encode()) for name in page.columns)
+        writer.writerows(map(cell, row) for row in page.rows)
         write(text.getvalue().encode(errors="surrogateescape"))
 
     if marked_cells:
@@ -282,13 +299,19 @@ def _write_csv(pages: Iterator[Page], *, raw: bool) -> None:
             f"added a leading apostrophe to {counted(marked_cells, 'cell')} that a spreadsheet would run as a formula; "
             "for the exact values, as `ostraka load` needs them, add --raw or use --json"
         )
+    if expiring_keys:
+        warn(
+            f"CSV does not record the TTL or the lease of {counted(expiring_keys, 'key')}, which `ostraka load` would "
+            "make permanent; to keep the expiry, load the backup itself with --prefix"
+        )
 
 
-def _write_json_lines(pages: Iterator[Page]) -> None:
-    for columns, rows in pages:
-        names = _distinct(columns)
-        for row in rows:
-            write_json(dict(map(_json_field, names, row, strict=False)))
+def _write_json_lines(backup: BackupReader, pages: Iterator[Page]) -> None:
+    for page in pages:
+        names = _distinct(page.columns)
+        for row, is_expiring in zip(page.rows, _find_expiring(backup, page), strict=True):
+            fields = dict(map(_json_field, names, row, strict=False))
+            write_json(fields | {TTL_FIELD: UNKNOWN_TTL} if is_expiring else fields)
 
 
 def _json_field(name: str, value: Value) -> tuple[str, object]:
