@@ -33,6 +33,7 @@ NOT_IN_TABLES = {
     ),
     "These tools end with their work.": ("_cli.", "backup.", "testing."),
     "The counter is discarded with its stream, its call or its place in a queue.": (
+        "_protocol.feed.order.Order.",
         "api.etcd.large.memory.MemoryReservation.size",
         "api.etcd.watch_outbox.WatchOutbox._size_bytes",
         "api.etcd.watch._WatchStream._future_starts",
