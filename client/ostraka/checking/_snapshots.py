@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 __all__ = ["Property", "VersionedCall", "WrongSnapshot", "check_snapshots"]
 
-_Versions = Mapping[str, int]
+Versions = Mapping[str, int]
 
 
 class Property(Enum):
@@ -35,9 +35,9 @@ class VersionedCall(NamedTuple):
     client: int
     began: float
     ended: float
-    read: _Versions
+    read: Versions
     """The version of each key that the call has read."""
-    written: _Versions
+    written: Versions
     """The version of each key that the call has created."""
     is_snapshot: bool = False
     """Whether `read` must be a snapshot."""
@@ -65,22 +65,20 @@ def check_snapshots(calls: Sequence[VersionedCall]) -> WrongSnapshot | None:
     snapshots = [call for call in calls if call.is_snapshot]
     writes = [call for call in calls if call.written]
     acknowledged = _Progress((write.ended, write.written) for write in writes)
+    seen_before = seen_by_clients(calls)
 
-    by_client = defaultdict[int, list[VersionedCall]](list)
-    for call in calls:
-        by_client[call.client].append(call)
-    seen = {client: _Progress((call.ended, _touched(call)) for call in own) for client, own in by_client.items()}
-
-    def with_client_order(write: VersionedCall) -> _Versions:
-        return _highest(_touched(write), seen[write.client].before(write.began))
+    def with_client_order(write: VersionedCall) -> Versions:
+        return highest(_touched(write), seen_before(write))
 
     # Each property adds dependencies to those before it, so the first one that fails names the cause.
-    same_transaction = _Dependencies(writes, attrgetter("written"))
-    needs: dict[Property, Callable[[VersionedCall], _Versions]] = {
-        Property.ATOMIC: same_transaction.of_snapshot,
-        Property.CAUSAL: _Dependencies(writes, _touched).closure_of,
+    same_transaction = Dependencies(writes, attrgetter("written"))
+    causal = Dependencies(writes, _touched)
+    client_order = Dependencies(writes, with_client_order)
+    needs: dict[Property, Callable[[VersionedCall], Versions]] = {
+        Property.ATOMIC: lambda snapshot: same_transaction.with_needs(snapshot.read),
+        Property.CAUSAL: lambda snapshot: causal.closure_of(snapshot.read),
         Property.FRESH: lambda snapshot: acknowledged.before(snapshot.began) if snapshot.is_fresh else {},
-        Property.CLIENT_ORDER: _Dependencies(writes, with_client_order).closure_of,
+        Property.CLIENT_ORDER: lambda snapshot: client_order.closure_of(snapshot.read),
     }
     for violates, needed_by in needs.items():
         for snapshot in snapshots:
@@ -90,57 +88,63 @@ def check_snapshots(calls: Sequence[VersionedCall]) -> WrongSnapshot | None:
     return None
 
 
+def seen_by_clients(calls: Iterable[VersionedCall]) -> Callable[[VersionedCall], Versions]:
+    """Return a function for the versions that the client of a call had written or read before it began that call."""
+    by_client = defaultdict[int, list[VersionedCall]](list)
+    for call in calls:
+        by_client[call.client].append(call)
+    seen = {client: _Progress((call.ended, _touched(call)) for call in own) for client, own in by_client.items()}
+    return lambda call: seen[call.client].before(call.began)
+
+
 class _Progress:
     """The highest version of each key among the first items of an ordered sequence."""
 
-    def __init__(self, items: Iterable[tuple[float, _Versions]]) -> None:
+    def __init__(self, items: Iterable[tuple[float, Versions]]) -> None:
         self._places: list[float] = []
-        self._highest: list[_Versions] = [{}]
+        self._highest: list[Versions] = [{}]
         for place, versions in sorted(items, key=lambda item: item[0]):
             self._places.append(place)
-            self._highest.append(_highest(self._highest[-1], versions))
+            self._highest.append(highest(self._highest[-1], versions))
 
-    def before(self, place: float) -> _Versions:
+    def before(self, place: float) -> Versions:
         return self._highest[bisect_left(self._places, place)]
 
-    def through(self, place: float) -> _Versions:
+    def through(self, place: float) -> Versions:
         return self._highest[bisect_right(self._places, place)]
 
 
-class _Dependencies:
+class Dependencies:
     """The versions that each version of a key needs. It also needs the earlier versions of that key."""
 
-    def __init__(self, writes: Iterable[VersionedCall], needs_of: Callable[[VersionedCall], _Versions]) -> None:
-        by_key = defaultdict[str, list[tuple[float, _Versions]]](list)
+    def __init__(self, writes: Iterable[VersionedCall], needs_of: Callable[[VersionedCall], Versions]) -> None:
+        by_key = defaultdict[str, list[tuple[float, Versions]]](list)
         for write in writes:
             needs = needs_of(write)
             for key, version in write.written.items():
                 by_key[key].append((version, needs))
         self._by_key = {key: _Progress(items) for key, items in by_key.items()}
 
-    def of_snapshot(self, snapshot: VersionedCall) -> _Versions:
-        """Return what the versions in a snapshot need directly."""
-        return self._with_needs(snapshot.read)
-
-    def closure_of(self, snapshot: VersionedCall) -> _Versions:
-        """Return what the versions in a snapshot need, also through keys that it has not read."""
-        versions = snapshot.read
-        while (more := self._with_needs(versions)) != versions:
+    def closure_of(self, versions: Versions) -> Versions:
+        """Return these versions and all that they need, also through other keys."""
+        while (more := self.with_needs(versions)) != versions:
             versions = more
         return versions
 
-    def _with_needs(self, versions: _Versions) -> _Versions:
+    def with_needs(self, versions: Versions) -> Versions:
+        """Return these versions and those that they need directly."""
         needs = (self._by_key[key].through(version) for key, version in versions.items() if key in self._by_key)
-        return _highest(versions, *needs)
+        return highest(versions, *needs)
 
 
-def _touched(call: VersionedCall) -> _Versions:
-    return _highest(call.read, call.written)
+def _touched(call: VersionedCall) -> Versions:
+    return highest(call.read, call.written)
 
 
-def _highest(*all_versions: _Versions) -> _Versions:
-    highest: dict[str, int] = {}
+def highest(*all_versions: Versions) -> Versions:
+    """Return the highest version of each key."""
+    found: dict[str, int] = {}
     for versions in all_versions:
         for key, version in versions.items():
-            highest[key] = max(version, highest.get(key, 0))
-    return highest
+            found[key] = max(version, found.get(key, 0))
+    return found
