@@ -91,6 +91,11 @@ PARTS = (
         "tests.simulation.stack.scenarios.recovery --runs=200",
         "Simulates the permanent loss of a quorum, and checks the result of `ostraka recover`.",
     ),
+    Part(
+        "watch-order",
+        "tests.simulation.stack.scenarios.ordered_watches --runs=100",
+        "Simulates dense writes with wrong clocks, splits and upgrades. Checks that watches are atomic and causal.",
+    ),
     _simulation("protocol", "hours", 500),
     _simulation("stack", "seeds", 2000),
     _simulation("shards", "seeds", 1000),

@@ -22,6 +22,7 @@ from tests.simulation.mutants import (
     locking,
     moving,
     node,
+    ordering,
     queueing,
     reserving,
     retrying,
@@ -42,6 +43,7 @@ from tests.simulation.stack.scenarios.failing_purchases import buy_while_the_sal
 from tests.simulation.stack.scenarios.lost_commits import leave_coordinators_in_doubt, lose_responses_to_commits
 from tests.simulation.stack.scenarios.missed_split import crash_after_the_parents_snapshot
 from tests.simulation.stack.scenarios.moving_token import evade_a_function
+from tests.simulation.stack.scenarios.ordered_watches import follow_busy_shards
 from tests.simulation.stack.scenarios.overlapping_reads import read_after_each_write, replace_the_leader_between_rounds
 from tests.simulation.stack.scenarios.prepared_split import write_during_the_copy
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
@@ -133,6 +135,11 @@ def _reserving(invariants: str, bug: Callable[[], Patches], script: Callable[[in
 def _watching(bug: Callable[[], Patches], *faults: Fault) -> Mutant:
     """A bug that only watchers and caches notice."""
     return Mutant(frozenset(("C7",)), bug, frozenset(faults), None, "watches")
+
+
+def _ordering(bug: Callable[[], Patches]) -> Mutant:
+    """A bug in the order of a watch's events."""
+    return replace(_watching(bug), script=follow_busy_shards)
 
 
 def _admitting(invariants: str, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
@@ -405,6 +412,11 @@ MUTANTS: dict[str, Mutant] = {
     "feed ignores split": _watching(watching.feed_ignores_split, Fault.SPLIT),
     "coverage never grows": _watching(watching.coverage_never_grows),
     "full inbox drops changes": _watching(watching.full_inbox_drops_changes),
+    "effect at the time of its cause": _ordering(ordering.effect_at_time_of_cause),
+    "stamps without origins": _ordering(ordering.stamps_without_origins),
+    "floor ignores stages": _ordering(ordering.floor_ignores_stages),
+    "floor ignores history": _ordering(ordering.floor_ignores_history),
+    "timer instead of snapshot": _ordering(ordering.timer_instead_of_snapshot),
     "semaphore admits one more": _recipe("R1 R2 R3 R4", coordinating.semaphore_admits_one_more),
     "readers overtake writers": _recipe("R1 R2 R3 R4", coordinating.readers_ignore_writers_among_readers),
     "departures missed": _recipe("R6", coordinating.departures_missed),

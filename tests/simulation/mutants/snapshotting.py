@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 from ostraka._core.routing.seen_time import SeenTime
 from ostraka._protocol.feed.feed import Feed
+from ostraka._protocol.feed.ordered import SnapshotFeed
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.coordination import cuts
 from ostraka_server.gateway.shard_client import ShardClient
@@ -47,7 +48,7 @@ def seen_times_forgotten() -> Patches:
 
 def caches_not_held_back() -> Patches:
     """A cache applies the events of each shard as they arrive."""
-    return [patch.object(Feed, "is_at_snapshot", True)]
+    return [patch.object(SnapshotFeed, "_accept", Feed._accept)]
 
 
 def cut_in_the_past() -> Patches:

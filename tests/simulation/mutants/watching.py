@@ -108,15 +108,15 @@ def lagging_replica_serves_watches() -> Patches:
 
 
 def position_ahead_of_consumer() -> Patches:
-    """The position of a watch passes a revision with the first of its events."""
+    """The position of a watch passes a batch with the first of its events."""
     original: Any = Delivery.position
 
     def position(self: Delivery) -> Position | None:
         found: Position | None = original.fget(self)
         if found is None or self._current is None:
             return found
-        batch, events = self._current
-        return Position(self._cursor.advanced(batch.start, batch.end, events[0].revision).wire())  # type: ignore[union-attr]
+        batch, _ = self._current
+        return Position(batch.applied_to(self._cursor).wire())  # type: ignore[union-attr]
 
     return [patch.object(Delivery, "position", property(position))]
 

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
+from math import inf
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -53,6 +54,8 @@ class ShardHistory:
     split_off: Stamp = 0
     changes: list[Change] = field(default_factory=list)
     compactions: list[Compaction] = field(default_factory=list)
+    ordered_since: float = inf
+    """When the shard reached the feature level at which watches order its changes."""
 
 
 @dataclass(slots=True)
@@ -96,6 +99,8 @@ class DecidedChanges:
             for revision, key, value in sorted(effects.writes, key=lambda write: write[:2]):
                 if key in keys:
                     history.changes.append(Change(_write(rows, revision, key, value, leases), applied))
+            if level >= Level.STAMPS:
+                history.ordered_since = min(applied, history.ordered_since)
             kept = level >= Level.WATCHES
             history.compactions += [Compaction(revision, revision - kept, applied) for revision in effects.compactions]
             if effects.split_at == keys.start:

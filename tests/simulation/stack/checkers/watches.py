@@ -1,24 +1,30 @@
 """C7: compares what watches and caches have delivered with the decided history. It does no I/O.
 
-W1  In each shard, a watch delivers a prefix of the decided changes after its start, with its filter applied. They are
-    ordered by revision and key, and have the right versions, leases and previous values.
+W1  For each key, a watch delivers a prefix of the decided changes after its start, with its filter applied. They have
+    the right versions, leases and previous values. With `ordered=False`, each shard's are ordered by revision and key.
 W2  The events of one revision of a shard arrive together.
 W3  A position never passes an undelivered event, never decreases, and includes the revisions that were delivered.
+    That of an ordered watch includes exactly the transactions that were delivered completely.
 W4  A watch from now starts after every write that was acknowledged before it began, and before every later write.
 W5  The initial state is the state at the start. A cache always holds the state at its position.
 W6  A watch ends only at its end position, after all events, or with `Compacted` if its position has been compacted.
     A running watch must also have missed one of the compacted events, unless it was disconnected (`Disconnection`).
 W7  After `sync()`, a cache includes every write that was acknowledged before the call.
 W8  After the faults have ended, every watch and cache catches up in bounded time. `workloads/watches.py` checks this.
+W9  An ordered watch delivers each transaction whole, and after its causes (`ostraka.checking._watches`).
 """
 
-from collections import deque
-from collections.abc import Iterator, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Literal, NamedTuple
 
 from ostraka._protocol.position import Position
 from ostraka._protocol.values import Event, KeyValue
+from ostraka._util.byte_strings import Bytes
+from ostraka.checking._snapshots import VersionedCall
+from ostraka.checking._watches import Delivered, check_watch
 from ostraka.errors import Compacted, NotUpgraded, Retryable
 from tests.simulation.stack.checkers.decided_changes import Change, ShardHistory, Stamp, row_after
 from tests.simulation.stack.checkers.lineages import Keys
@@ -26,12 +32,17 @@ from tests.simulation.violation import Violation
 
 
 class Write(NamedTuple):
-    """An acknowledged write: the values that it put, and the keys that it deleted."""
+    """An acknowledged call: the values that it put, and the keys that it deleted."""
 
     began: Stamp
     acknowledged: Stamp
     values: Sequence[bytes] = ()
     deleted: Keys | None = None
+    client: int = 0
+    read: Sequence[bytes] = ()
+    """The values that it has read."""
+    removed: Sequence[bytes] = ()
+    """The values that it has deleted, if it has asked for them."""
 
 
 class Disconnection(NamedTuple):
@@ -64,6 +75,7 @@ class Watched:
     initial: bool = False
     prev_kv: bool = False
     only: Literal["put", "delete"] | None = None
+    ordered: bool = False
     began: Stamp = 0
     started: Stamp = 0
     """When the call that starts the watch returned, or 0 if it did not."""
@@ -77,11 +89,16 @@ class Watched:
     def position(self) -> Position | None:
         return self.deliveries[-1].position if self.deliveries else None
 
+    def resumed(self) -> Watched:
+        """Return the options of a watch that continues from the text of this one's position."""
+        after = Position.parse(str(self.position))
+        return Watched(self.keys, after, self.until, prev_kv=self.prev_kv, only=self.only, ordered=self.ordered)
+
     def selects(self, event: Event) -> bool:
         """Return whether the watch has to deliver an event that follows its start."""
         if event.key not in self.keys or self.only not in (None, event.kind):
             return False
-        return self.until is None or event.revision <= self.until.revision_of(event.key)
+        return self.until is None or _includes(self.until, event)
 
 
 class Look(NamedTuple):
@@ -104,9 +121,14 @@ class WatchChecker:
         self._disconnections = disconnections
         self._changes = [change for shard in shards for change in shard.changes]
         self._puts = {event.value: event for event, _ in self._changes if event.kind == "put"}
+        self._versions: dict[tuple[bytes, int], int] = {}
+        counts = Counter[bytes]()
+        for event, _ in self._changes:
+            counts[event.key] += 1
+            self._versions[event.key, event.revision] = counts[event.key]
 
     def check_watch(self, watched: Watched) -> None:
-        """Raise Violation if a watch breaks one of W1 to W6."""
+        """Raise Violation if a watch breaks one of W1 to W6, or W9."""
         origin, events = _origin(watched), [event for each in watched.deliveries for event in each.events]
         initial = [event for event in events if event.initial]
         if initial != (events[: len(initial)] if watched.initial else []):
@@ -123,9 +145,11 @@ class WatchChecker:
             state = [event._replace(prev=None, initial=True) for event, _ in self._current(watched.keys, origin)]
             if initial != (state if watched.position else state[: len(initial)]):
                 raise _violation("W5", watched, f"the initial state at {_text(origin)} is {state}, not {initial}")
-        undelivered = _Undelivered(self._shards, watched, origin)
+        undelivered = (_UndeliveredByKey if watched.ordered else _Undelivered)(self._shards, watched, origin)
         for delivery in watched.deliveries:
             undelivered.take(delivery)
+        if isinstance(undelivered, _UndeliveredByKey) and watched.only is None:
+            self._check_order(watched, origin, undelivered.transactions)
         if watched.ended and watched.error is None and (watched.until is None or undelivered.heads):
             raise _violation("W6", watched, f"it ended normally, and the next events are {undelivered.heads}")
 
@@ -147,6 +171,38 @@ class WatchChecker:
         selected = (event for event, _ in self._changes if watched.selects(event))
         return next((event for event in selected if not _includes(position, event)), None)
 
+    def _check_order(self, watched: Watched, origin: Position, transactions: Iterable[Sequence[Event]]) -> None:
+        changes = [event for event, _ in self._changes if event.key in watched.keys]
+        start = {event.key.decode(): 0 for event in changes}
+        start.update(self._version(event) for event in changes if _includes(origin, event))
+        deliveries = (Delivered(0, list(map(self._version, events))) for events in transactions)
+        if problem := check_watch(self._ordered_calls, start, deliveries):
+            raise _violation("W9", watched, str(problem))
+
+    @cached_property
+    def _ordered_calls(self) -> list[VersionedCall]:
+        """The calls that began after all shards had reached the level of ordered watches."""
+        since = max(shard.ordered_since for shard in self._shards)
+        calls = []
+        for write in self._writes:
+            if write.began > since:
+                read, written, removed = (
+                    dict(self._version(self._put_of(value)) for value in values)
+                    for values in (write.read, write.values, write.removed)
+                )
+                written |= {key: version + 1 for key, version in removed.items()}
+                calls.append(VersionedCall(write.client, write.began, write.acknowledged, read, written))
+        return calls
+
+    def _version(self, event: Event) -> tuple[str, int]:
+        """Return an event's key and the number of changes to it so far, which a delete does not reset."""
+        return event.key.decode(), self._versions[event.key, event.revision]
+
+    def _put_of(self, value: bytes) -> Event:
+        if value not in self._puts:
+            raise Violation("P13", f"the put of {value!r:.40} was acknowledged, but is in no decided entry")
+        return self._puts[value]
+
     def _check_now(self, watched: Watched, origin: Position) -> None:
         if missing := self._missing(watched.keys, origin, watched.began):
             raise _violation("W4", watched, f"it starts at {_text(origin)}, before {missing}")
@@ -158,10 +214,7 @@ class WatchChecker:
         """Describe a write that was applied or acknowledged before `by`, and that `position` does not include."""
         writes = [write for write in self._writes if write.acknowledged < by]
         due = [event for event, applied in self._changes if applied < by]
-        for value in (value for write in writes for value in write.values):
-            if value not in self._puts:
-                raise Violation("P13", f"the put of {value!r:.40} was acknowledged, but is in no decided entry")
-            due.append(self._puts[value])
+        due += [self._put_of(value) for write in writes for value in write.values]
         for event in due:
             if event.key in keys and not _includes(position, event):
                 return str(event)
@@ -224,7 +277,7 @@ class _Queue:
 
 
 class _Undelivered:
-    """Checks W1 to W3 for the deliveries of one watch, in their order."""
+    """Checks W1 to W3 for the deliveries of an unordered watch, in their order."""
 
     def __init__(self, shards: Sequence[ShardHistory], watched: Watched, origin: Position) -> None:
         self._watched = watched
@@ -242,7 +295,7 @@ class _Undelivered:
         return [queue.events[0] for queue in self._queues if queue.events]
 
     def take(self, delivery: Delivery) -> None:
-        events = [event for event in delivery.events if not event.initial]
+        events = [event._replace(more=False) for event in delivery.events if not event.initial]
         for event in events:
             self._take(event, delivery)
         if delivery.is_whole and events and (self._rest or events[0].revision != events[-1].revision):
@@ -284,23 +337,85 @@ class _Undelivered:
                 raise _violation("W3", self._watched, f"its position {_text(position)} is below {least} at {queue.key}")
 
 
+class _UndeliveredByKey:
+    """Checks W1 to W3 for the deliveries of an ordered watch, and collects the events that it delivers together."""
+
+    def __init__(self, shards: Sequence[ShardHistory], watched: Watched, origin: Position) -> None:
+        self._shards = shards
+        self._watched = watched
+        self._queues = defaultdict[bytes, deque[Event]](deque)
+        self._passed: dict[bytes, Event] = {}
+        """The last event of each key that the position must include."""
+        self._incomplete: list[Event] = []
+        self.transactions: list[list[Event]] = []
+        for event in (event for shard in shards for event, _ in shard.changes if watched.selects(event)):
+            if _includes(origin, event):
+                self._passed[event.key] = event
+            else:
+                self._queues[event.key].append(event if watched.prev_kv else event._replace(prev=None))
+
+    @property
+    def heads(self) -> list[Event]:
+        """The events of the transaction that is being delivered, and the next event of each key that has one."""
+        return self._incomplete + [queue[0] for queue in self._queues.values() if queue]
+
+    def take(self, delivery: Delivery) -> None:
+        for event in (event for event in delivery.events if not event.initial):
+            expected = self._queues[event.key].popleft() if self._queues[event.key] else None
+            if event._replace(more=False) != expected:
+                raise _violation("W1", self._watched, f"it delivered {event} instead of {expected}")
+            if delivery.is_whole and event.more == (event is delivery.events[-1]):
+                raise _violation("W2", self._watched, f"{delivery.events} is not one whole transaction")
+            self._incomplete.append(event)
+            if not event.more:
+                self._complete()
+
+        if (position := delivery.position) is not None:
+            for event in self.heads:
+                if _includes(position, event):
+                    raise _violation("W3", self._watched, f"its position {_text(position)} has passed {event}")
+            for event in self._passed.values():
+                if not _includes(position, event):
+                    raise _violation("W3", self._watched, f"its position {_text(position)} is before {event}")
+
+    def _complete(self) -> None:
+        events, self._incomplete = self._incomplete, []
+        revisions = set(map(self._revision_in_shard, events))
+        for event in self.heads:
+            if self._revision_in_shard(event) in revisions:
+                raise _violation("W2", self._watched, f"it delivered {events} without {event}")
+        self._passed |= {event.key: event for event in events}
+        self.transactions.append(events)
+
+    def _revision_in_shard(self, event: Event) -> tuple[bytes, int]:
+        return next(shard.keys.start for shard in self._shards if event.key in shard.keys), event.revision
+
+
+class _Before(Position):
+    """A position without some of its events."""
+
+    def __init__(self, position: Position, events: Iterable[Event]) -> None:
+        super().__init__(position.wire)
+        self._without = {(event.key, event.revision) for event in events}
+
+    def includes(self, key: Bytes, revision: int) -> bool:
+        return super().includes(key, revision) and (key, revision) not in self._without
+
+
 def _origin(watched: Watched) -> Position | None:
     """Return the position at which a watch started, or None if it did not start or did not reveal the position.
 
     After an empty initial state, the first position may already include a change. The watch must then have no filter,
-    so that the revision before that change has the same state as the start.
+    so that the position without that change has the same state as the start.
     """
     if watched.after is not None:
         return watched.after if watched.started else None
-    first = next((each for each in watched.deliveries if each.position is not None), None)
-    if first is None or first.position is None:
-        return None
-    wire = Position.parse(str(first.position)).wire
-    for event in first.events:
-        if not event.initial:
-            part = [part for part in wire.parts if part.start <= event.key][-1]
-            part.revision = min(part.revision, event.revision - 1)
-    return Position(wire)
+    changes: list[Event] = []
+    for delivery in watched.deliveries:
+        changes += [event for event in delivery.events if not event.initial]
+        if delivery.position is not None:
+            return _Before(delivery.position, changes)
+    return None
 
 
 def _overlapping(shards: Sequence[ShardHistory], keys: Keys) -> Iterator[tuple[ShardHistory, bytes]]:
@@ -311,15 +426,18 @@ def _overlapping(shards: Sequence[ShardHistory], keys: Keys) -> Iterator[tuple[S
 
 
 def _includes(position: Position, event: Event) -> bool:
-    return event.revision <= position.revision_of(event.key)
+    return position.includes(event.key, event.revision)
 
 
 def _text(position: Position | None) -> str:
-    return "now" if position is None else str({part.start: part.revision for part in position.wire.parts})
+    if position is None:
+        return "now"
+    parts = position.wire.parts
+    return str({part.start: [part.revision, *((each.after, each.through) for each in part.ahead)] for part in parts})
 
 
 def _violation(rule: str, watched: Watched, what: str) -> Violation:
-    options = f"initial={watched.initial}, prev_kv={watched.prev_kv}, only={watched.only}"
+    options = f"initial={watched.initial}, prev_kv={watched.prev_kv}, only={watched.only}, ordered={watched.ordered}"
     until = f" until {_text(watched.until)}" if watched.until else ""
     return Violation(
         "C7", f"{rule}: the watch of {watched.keys} from {_text(watched.after)}{until} ({options}): {what}"

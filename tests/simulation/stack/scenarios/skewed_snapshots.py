@@ -47,7 +47,7 @@ def read_snapshots(seed: int, skew_s: float = HOUR_S) -> Snapshots:
         await asyncio.gather(*writers, *readers)
         load.check()
 
-    with _with_separate_clocks():
+    with with_separate_clocks():
         run(scenario, seed=seed)
     return loads[0]
 
@@ -99,7 +99,7 @@ def write_in_order_during_a_read(
             ]
         )
 
-    with _with_separate_clocks():
+    with with_separate_clocks():
         run(scenario, seed=seed)
 
 
@@ -113,7 +113,7 @@ async def _lead_three_shards_apart(cluster: Cluster) -> None:
 
 
 @contextmanager
-def _with_separate_clocks() -> Iterator[None]:
+def with_separate_clocks() -> Iterator[None]:
     """Make each leader use its own clock, because the median and the running clocks would hide the differences."""
     with (
         patch.object(ClockOffsets, "unix_ms", lambda offsets: offsets._wall.unix_ms()),

@@ -19,13 +19,13 @@ KEYS = Keys(b"a")
 A2, Z2 = Event("put", b"a", b"a2", 2, 2, 1, lease=7), Event("put", b"z", b"z2", 2, 2, 1)
 A3 = Event("put", b"a", b"a3", 3, 2, 2, prev=row_after(A2))
 Z3 = Event("delete", b"z", b"", 3, prev=row_after(Z2))
-SPLIT, COMPACTED, LATE = 20, 60, 100
+SPLIT, UPGRADED, COMPACTED, LATE = 20, 25, 60, 100
 SHARDS = (
-    ShardHistory(Keys(b"", b"m"), 0, [Change(A2, 10), Change(A3, 40)], [Compaction(3, 2, COMPACTED)]),
-    ShardHistory(Keys(b"m"), SPLIT, [Change(Z2, 10), Change(Z3, 50)]),
+    ShardHistory(Keys(b"", b"m"), 0, [Change(A2, 10), Change(A3, 40)], [Compaction(3, 2, COMPACTED)], UPGRADED),
+    ShardHistory(Keys(b"m"), SPLIT, [Change(Z2, 10), Change(Z3, 50)], [], UPGRADED),
 )
 """One transaction puts both keys, and the shard is then split. A later one is acknowledged before it is resolved."""
-CHECKER = WatchChecker(SHARDS, [Write(began=30, acknowledged=35, values=[b"a3"], deleted=Keys(b"z"))])
+CHECKER = WatchChecker(SHARDS, [Write(began=30, acknowledged=35, values=[b"a3"], deleted=Keys(b"z"), removed=[b"z2"])])
 
 
 def at(low: int, high: int) -> Position:
@@ -44,6 +44,11 @@ def initial(event: Event) -> Event:
     return event._replace(prev=None, initial=True)
 
 
+def more(event: Event) -> Event:
+    return event._replace(more=True)
+
+
+ORDERED = {"ordered": True, "after": at(2, 2)}
 ALL = ([A2], at(2, 1)), ([Z2], at(2, 2)), ([Z3], at(2, 3)), ([A3], at(3, 3))
 GONE = {"error": Compacted("gone"), "ended": LATE}
 
@@ -58,6 +63,8 @@ CORRECT = {
     "from now": watched(([], at(2, 2)), after=None, began=25, started=26),
     "an initial state": watched(([initial(A2)], None), ([initial(Z2)], at(2, 2)), after=at(2, 2), initial=True),
     "a change after an empty initial state": watched(([], None), ALL[0], after=None, initial=True),
+    "a transaction of two shards": watched(([more(A3)], at(2, 2)), ([Z3], at(3, 3)), **ORDERED),
+    "a divided transaction from before the upgrade": watched(*ALL[:2], ordered=True),
     "compacted": watched(([], at(1, 1)), **GONE),
     "a compacted initial state": watched(([], None), after=at(2, 2), initial=True, **GONE),
     "not started in an outage": watched(started=0, error=NoLeader("none"), ended=LATE),
@@ -81,6 +88,11 @@ WRONG = {
     "progress past an event": ("W3", watched(([], at(1, 2)))),
     "a position that decreases": ("W3", watched(ALL[0], ([], at(1, 1)))),
     "a position behind a whole revision": ("W3", watched(([A2], at(1, 1)), whole=True)),
+    "a gap in an ordered watch": ("W1", watched(([A3], at(1, 1)), ordered=True)),
+    "a poll that ends inside a transaction": ("W2", watched(([more(A3)], at(2, 2)), whole=True, **ORDERED)),
+    "a position inside a transaction": ("W3", watched(([more(A3)], at(3, 2)), **ORDERED)),
+    "a position behind a transaction": ("W3", watched(([more(A3), Z3], at(3, 2)), **ORDERED)),
+    "a divided transaction": ("W9", watched(([A3], at(3, 2)), ([Z3], at(3, 3)), **ORDERED)),
     "a start before an acknowledged write": ("W4", watched(([], at(2, 3)), after=None, began=36, started=55)),
     "a start after a later write": ("W4", watched(([], at(3, 2)), after=None, began=25, started=26)),
     "an incomplete initial state": ("W5", watched(([initial(A2)], at(2, 2)), after=at(2, 2), initial=True)),

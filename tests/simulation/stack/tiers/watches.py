@@ -39,6 +39,7 @@ SMALL_PAGES = replace(USUAL_LIMITS, key_bytes_max=64, value_bytes_max=KiB // 2, 
 BUFFERS_BYTES = 1, 4 * KiB, 20 * KiB, BUFFERS_BYTES_MAX
 LOWERED: tuple[dict[str, float], ...] = (
     {"ostraka._protocol.feed.feed.INITIAL_PAGE_KEYS": 3},
+    {"ostraka._protocol.feed.order.HELD_EVENTS_MAX": 3},
     {"ostraka_server.machine.mvcc.change_scan.OVERLAY_KEYS_PER_STEP": 2},
     {"ostraka_server.machine.mvcc.change_scan.STORED_KEYS_PER_QUERY": 4},
     {"ostraka_server.disk.store.past.MERGED_ROWS_MAX": 4, "ostraka_server.disk.store.past.RUN_ROWS_MAX": 4},

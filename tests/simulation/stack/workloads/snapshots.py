@@ -38,15 +38,19 @@ class Snapshots:
     async def write(self, client: SimulatedClient, random: Random, timeout: float) -> None:
         """Increment up to three counters, sometimes in a transaction that reads another one."""
         read_key, *keys = random.sample(self._keys, 1 + random.choice((1, 1, 2, 3)))
-        began = self._stamp()
         if len(keys) == 1 and random.random() < 0.7:
-            self._note(client, began, {}, {keys[0]: await client.increment(keys[0], timeout=timeout)})
+            await self.increment(client, keys[0], timeout)
             return
 
+        began = self._stamp()
         gets = [Get(read_key)] if len(keys) == 1 or random.random() < 0.3 else []
         results = (await client.txn(then=[*map(Increment, keys), *gets], timeout=timeout)).results
         read = {read_key: _number(results[-1])} if gets else {}
         self._note(client, began, read, dict(zip(keys, results, strict=False)))
+
+    async def increment(self, client: SimulatedClient, key: str, timeout: float) -> None:
+        began = self._stamp()
+        self._note(client, began, {}, {key: await client.increment(key, timeout=timeout)})
 
     async def get(self, client: SimulatedClient, random: Random, timeout: float) -> None:
         """Read one counter, which the client's later writes then depend on."""

@@ -73,7 +73,8 @@ class WatchRpc:
                     batch = (
                         InitialPage(response.events, False) if response.initial else Batch(b"", b"", response.events, 0)
                     )
-                    events += events_of(batch)
+                    received = zip(events_of(batch), response.events, strict=True)
+                    events += [event._replace(more=sent.more) for event, sent in received]
                     if not response.fragment:
                         position = Position(response.position) if response.HasField("position") else None
                         await self._responses.put((events, position))
@@ -88,6 +89,7 @@ def _request_for(watched: Watched) -> WatchRequest:
         after=watched.after and watched.after.wire,
         initial=watched.initial,
         prev_kv=watched.prev_kv,
+        unordered=not watched.ordered,
         no_puts=watched.only == "delete",
         no_deletes=watched.only == "put",
     )

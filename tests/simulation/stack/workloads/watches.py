@@ -1,7 +1,8 @@
 """Clients that write keys in every way, and clients that watch and cache them. `checkers/watches.py` has the rules.
 
 The writes are puts, range deletes, cross-shard transactions, puts with leases that expire or are revoked, and
-compactions. No value is put twice, so a value identifies its write.
+compactions. Clients also read, which makes their later writes effects. No value is put twice, so a value identifies
+its write.
 """
 
 import asyncio
@@ -16,8 +17,9 @@ from ostraka._aio.cache.cache import Cache
 from ostraka._aio.watches.watch import Watch
 from ostraka._protocol.feed.cursor import Cursor
 from ostraka._protocol.position import Position
+from ostraka._protocol.values import DeleteResult, KeyValue
 from ostraka.errors import Compacted, NotUpgraded, OstrakaError, Retryable
-from ostraka.txn import Delete, Put
+from ostraka.txn import Delete, Get, Put, TxnResult
 from tests.simulation.stack.checkers.decided_changes import DecidedChanges
 from tests.simulation.stack.checkers.lineages import Keys
 from tests.simulation.stack.checkers.watches import Delivery, Disconnection, Look, WatchChecker, Watched, Write
@@ -26,7 +28,9 @@ from tests.simulation.stack.tiers.plan import StackPlan
 from tests.simulation.stack.workloads.watch_rpc import WatchRpc
 from tests.simulation.violation import Violation
 
-KINDS = {"put": 30, "put_with_ttl": 8, "transact": 25, "delete": 12, "lease": 5, "save_position": 8, "compact": 4}
+KINDS = {
+    "put": 30, "put_with_ttl": 8, "transact": 25, "delete": 12, "lease": 5, "get": 8, "save_position": 8, "compact": 4
+}  # fmt: skip
 """The kinds of calls, with their weights. Each has a method."""
 SUFFIXES = b"", b"/a", b"/b", b"/c"
 """The keys under each prefix. Shards are split at a prefix, or directly after it."""
@@ -120,7 +124,7 @@ class WatchLoad:
         cluster, random = self._cluster, self._plan.random("last write")
         client = cluster.client(timeout=CAUGHT_UP_WITHIN_S)
         puts = [Put(key, b"%d" % next(self._numbers)) for key in self._keys]
-        await self._write(client.txn(then=random.sample(puts, len(puts))), [put.value for put in puts])
+        await self._record(client, client.txn(then=random.sample(puts, len(puts))), [put.value for put in puts])
         checker, end = self._checker(), cluster.now + CAUGHT_UP_WITHIN_S
         consumers = [each for each in self._consumers if self._can_reach_a_node(each.client)]
         while late := next(filter(None, (self._lag(each, checker) for each in consumers)), None):
@@ -141,7 +145,7 @@ class WatchLoad:
         prefix = random.choice(self._prefixes) + b"/jobs"
         key = prefix + random.choice((b"", b"/3", b"0"))
         jobs = [prefix + b"/%d" % number for number in range(6)]
-        watched = Watched(Keys(key, key + b"\0"), only="put", began=self._stamp())
+        watched = Watched(Keys(key, key + b"\0"), only="put", ordered=True, began=self._stamp())
         self._watches.append(watched)
 
         async with client.watch(key, only="put") as watch:
@@ -199,41 +203,52 @@ class WatchLoad:
                 client.process.start(self.call(client, random))
             await client.process.clock.sleep(random.expovariate(rate))
 
-    async def _write(self, call: Awaitable[object], values: Sequence[Any] = (), deleted: Keys | None = None) -> None:
+    async def _record(
+        self, client: SimulatedClient, call: Awaitable[object], values: Sequence[Any] = (), deleted: Keys | None = None
+    ) -> None:
         began = self._stamp()
-        await call
-        self._writes.append(Write(began, self._stamp(), values, deleted))
+        result = await call
+        results = result.results if isinstance(result, TxnResult) else [result]
+        read = [each.value for each in results if isinstance(each, KeyValue)]
+        removed = [row.value for each in results if isinstance(each, DeleteResult) for row in each.prev]
+        self._writes.append(Write(began, self._stamp(), values, deleted, client.number, read, removed))
+
+    async def _get(self, client: SimulatedClient, random: Random, timeout: float) -> None:
+        await self._record(client, client.get(random.choice(self._keys), timeout=timeout))
 
     def _value(self, random: Random) -> bytes:
         return b"%d" % next(self._numbers) + b"." * random.choice(PADDING)
 
     async def _put(self, client: SimulatedClient, random: Random, timeout: float, **options: Any) -> None:
         value = self._value(random)
-        await self._write(client.put(random.choice(self._keys), value, timeout=timeout, **options), [value])
+        await self._record(client, client.put(random.choice(self._keys), value, timeout=timeout, **options), [value])
 
     async def _put_with_ttl(self, client: SimulatedClient, random: Random, timeout: float) -> None:
         await self._put(client, random, timeout, ttl=random.choice((0.5, 2.0)))
 
     async def _transact(self, client: SimulatedClient, random: Random, timeout: float) -> None:
-        """Put several keys, which are usually in several shards, and sometimes delete another."""
+        """Put several keys, which are usually in several shards, and sometimes delete or read another."""
         gone, *keys = random.sample(self._keys, random.choice((3, 4, 9)))
         puts = [Put(key, self._value(random)) for key in keys]
-        deletes = [Delete(gone)] * (random.random() < 0.3)
-        call = client.txn(then=[*puts, *deletes], timeout=timeout)
-        await self._write(call, [put.value for put in puts], Keys(gone, gone + b"\0") if deletes else None)
+        deletes = [Delete(gone, prev=random.random() < 0.5)] * (random.random() < 0.3)
+        gets = [Get(gone)] * (not deletes and random.random() < 0.3)
+        call = client.txn(then=[*puts, *deletes, *gets], timeout=timeout)
+        await self._record(client, call, [put.value for put in puts], Keys(gone, gone + b"\0") if deletes else None)
 
     async def _delete(self, client: SimulatedClient, random: Random, timeout: float) -> None:
         keys, arguments = self._draw_keys(random)
         if arguments == {"prefix": b""}:
             arguments = {"everything": True}
-        await self._write(client.delete(**arguments, timeout=timeout), deleted=keys)
+        await self._record(
+            client, client.delete(**arguments, prev=random.random() < 0.5, timeout=timeout), deleted=keys
+        )
 
     async def _lease(self, client: SimulatedClient, random: Random, timeout: float) -> None:
         """Put some keys with a lease, and revoke it."""
         prefix = random.choice(self._prefixes)
         async with client.lease(2.0, near=prefix + SUFFIXES[-1]) as lease:
             puts = [Put(prefix + suffix, self._value(random), lease=lease) for suffix in SUFFIXES[1:]]
-            await self._write(client.txn(then=puts, timeout=timeout), [put.value for put in puts])
+            await self._record(client, client.txn(then=puts, timeout=timeout), [put.value for put in puts])
             await client.process.clock.sleep(random.uniform(0, 1.5))
 
     async def _save_position(self, client: SimulatedClient, random: Random, timeout: float) -> None:
@@ -264,8 +279,7 @@ class WatchLoad:
             await self._watch(consumer, watched, arguments, random)
             while watched.position and not watched.ended and not self._is_closing and random.random() < 0.6:
                 await self._pause(consumer, random.choice((0.0, 0.3, 3.0)))
-                after = Position.parse(str(watched.position))
-                watched = Watched(watched.keys, after, watched.until, prev_kv=watched.prev_kv, only=watched.only)
+                watched = watched.resumed()
                 self._count("watch resumed")
                 await self._watch(consumer, watched, arguments, random)
             await consumer.client.process.clock.sleep(random.uniform(0, POLL_S))
@@ -273,6 +287,7 @@ class WatchLoad:
     def _draw_watch(self, random: Random) -> tuple[Watched, dict[str, Any]]:
         keys, arguments = self._draw_keys(random)
         watched = Watched(keys, initial=random.random() < 0.3, prev_kv=random.random() < 0.5)
+        watched.ordered = random.random() < 0.75
         if self._positions and random.random() < 0.5:
             watched.after = random.choice(self._positions[-random.choice((3, 20)) :])
             if random.random() < 0.3 and not self._is_stopped:
@@ -285,7 +300,7 @@ class WatchLoad:
 
     async def _watch(self, consumer: _Consumer, watched: Watched, arguments: dict[str, Any], random: Random) -> None:
         """Start a watch, and record what it delivers until it ends or the consumer loses interest."""
-        options = {name: getattr(watched, name) for name in ("after", "until", "initial", "prev_kv", "only")}
+        options = {name: getattr(watched, name) for name in ("after", "until", "initial", "prev_kv", "only", "ordered")}
         if watched.after and arguments.keys() == {"key"} and random.random() < 0.5:
             options["after"] = watched.after.revision_of(watched.keys.start)
         self._watches.append(watched)
@@ -330,7 +345,7 @@ class WatchLoad:
         watched = None
         while not self._is_closing:
             if watched and watched.position and not watched.ended and random.random() < 0.6:
-                watched = Watched(watched.keys, watched.position, prev_kv=watched.prev_kv, only=watched.only)
+                watched = watched.resumed()
             else:
                 watched = self._draw_watch(random)[0]
                 watched.until = None
