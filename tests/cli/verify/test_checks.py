@@ -6,6 +6,8 @@ from ostraka._cli.verify import checks
 from ostraka._cli.verify.checks import GUARANTEES, Findings, check_saved, is_delivered
 from ostraka._cli.verify.history import Change, Circumstances, LockCall, Round, dump, without_possible_expiries
 from ostraka.checking import Kind, Operation, Outcome
+from ostraka.checking._snapshots import VersionedCall
+from ostraka.checking._watches import Delivered
 from ostraka.checking.transactions import ReadValue, Transaction, Write
 
 OK, FAILED, UNKNOWN = Outcome.OK, Outcome.FAILED, Outcome.UNKNOWN
@@ -84,8 +86,40 @@ def test_the_rules_of_watches(changes, expected):
 
 
 def test_a_watch_has_caught_up_when_it_has_reached_the_highest_known_revision():
-    assert not is_delivered(WRITES, events((b"a", 1)))
-    assert is_delivered(WRITES, events((b"a", 1), (b"b", 5)))
+    assert not is_delivered(Round(1, WRITES, [], [], events((b"a", 1))))
+    assert is_delivered(Round(1, WRITES, [], [], events((b"a", 1), (b"b", 5))))
+
+
+def counters(*deliveries):
+    """Return a round in which one transaction puts two counters."""
+    return Round(1, [], [], [], [], [VersionedCall(0, 1.0, 2.0, {}, {"c0": 1, "c1": 1})], deliveries)
+
+
+WHOLE = Delivered(3.0, [("c0", 1), ("c1", 1)])
+EXPIRED = Delivered(4.0, [], {"c0": 1, "c1": 0})
+
+
+def test_a_watch_has_caught_up_with_the_counters_when_it_has_their_acknowledged_versions():
+    assert not is_delivered(counters(), with_counters=True)
+    assert is_delivered(counters(WHOLE), with_counters=True)
+
+
+@pytest.mark.parametrize(
+    ("deliveries", "expected", "culprit"),
+    [
+        ([Delivered(3.0, [("c0", 1)])], "without another of its changes", "watch -> {'c0': 1}"),
+        ([WHOLE, EXPIRED], "had a position that differs", "read at the watch's position -> {'c0': 1, 'c1': 0}"),
+    ],
+)
+def test_a_wrong_order_is_reported_with_its_transaction_also_from_a_saved_history(deliveries, expected, culprit):
+    reasons, rows = check_saved(dump(counters(*deliveries))).violations["order"]
+    assert expected in reasons[0]
+    assert [(row.text, row.is_culprit) for row in rows] == [("write {'c0': 1, 'c1': 1}", False), (culprit, True)]
+
+
+@pytest.mark.parametrize(("renewed_s", "is_correct"), [(3.5, True), (4.5, False)])
+def test_a_read_at_a_position_counts_only_if_the_leases_were_alive_later(renewed_s, is_correct):
+    assert Findings().check(without_possible_expiries(counters(WHOLE, EXPIRED), renewed_s)) == is_correct
 
 
 TRANSFER = Transaction(1, 1.0, 2.0, OK, (ReadValue("a0", None), Write("a0", "$1 #1")))

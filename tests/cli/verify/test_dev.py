@@ -35,6 +35,7 @@ def test_every_guarantee_holds_through_each_kind_of_fault(monkeypatch):
             injector = faults.Faults(cluster, client, verifier)
             await asyncio.gather(verifier.run(stop_when_done), injector.run())
             assert (verifier.findings.violations, verifier.findings.doubts()) == ({}, [])
+            assert verifier.findings.checked["order"] > 0
             assert len(injector.injected) == 4
             assert len((await client.nodes()).nodes) == 4  # The erased node is listed as removed.
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import ExitStack
+from functools import partialmethod
 from random import Random
 from unittest.mock import patch
 
@@ -12,11 +13,13 @@ from ostraka._cli.verify import verifier as module
 from ostraka._cli.verify.checks import GUARANTEES, check_saved
 from ostraka._cli.verify.history import dump
 from ostraka._cli.verify.verifier import Options, Verifier
+from ostraka.aio import Client
 from ostraka.errors import PermissionDenied, QuotaExceeded
 from ostraka.v1.access_pb2 import LOCK, READ, WRITE, AccessGrant
-from ostraka_server.calls import responses
+from ostraka_server.calls.responses import ReplyBuilder
 from tests.simulation.mutants import committing, locking, snapshotting
 from tests.simulation.stack.helpers.access_setup import new_user, token_of, turn_on
+from tests.simulation.stack.helpers.upgrades import until_upgraded
 from tests.simulation.stack.simulator.cluster import Cluster, run
 
 pytestmark = [pytest.mark.simulation, pytest.mark.deep]
@@ -52,6 +55,7 @@ class Run:
 
 
 async def two_shards(cluster: Cluster):
+    await until_upgraded(cluster)
     admin = cluster.client()
     await admin.split("v/m")
     return admin
@@ -62,32 +66,34 @@ ALL_INCONCLUSIVE = dict.fromkeys(GUARANTEES, "inconclusive")
 
 def change_dropped():
     """A response to a watch omits a change."""
-    original = responses.fill_changes
+    original = ReplyBuilder.to_changes
 
-    def fill_changes(response, query, page, machine):
-        original(response, query, page, machine)
-        if response.events and response.events[-1].kv.mod_revision % 8 == 0:
-            del response.events[-1]
+    def to_changes(self, *arguments):
+        reply = original(self, *arguments)
+        if reply.changes.events and reply.changes.events[-1].kv.mod_revision % 8 == 0:
+            del reply.changes.events[-1]
+        return reply
 
-    return [patch.object(responses, "fill_changes", fill_changes)]
+    return [patch.object(ReplyBuilder, "to_changes", to_changes)]
 
 
 @pytest.mark.parametrize(
-    ("bug", "guarantee", "rate"),
+    ("bug", "guarantee", "rate", "also_broken"),
     [
-        (committing.reads_pass_claims, "transactions", 60),
-        (locking.fences_unchecked, "locks", 30),
-        (change_dropped, "watch", 60),
+        (committing.reads_pass_claims, "transactions", 60, {"snapshots", "order"}),
+        (locking.fences_unchecked, "locks", 30, set()),
+        (change_dropped, "watch", 60, {"order"}),
     ],
 )
-def test_a_seeded_bug_of_the_server_is_detected(bug, guarantee, rate):
+def test_a_seeded_bug_of_the_server_is_detected(bug, guarantee, rate, also_broken):
     async def scenario(cluster):
         await two_shards(cluster)
         await cluster.sleep(locking.WAKES_AT_MS / 1000)
         with ExitStack() as stack:
             for each in bug():
                 stack.enter_context(each)
-            assert await Run(cluster, 10.0, rate=rate) == {guarantee: "violated"}
+            found = await Run(cluster, 10.0, rate=rate)
+        assert {name: found[name] for name in found.keys() - also_broken} == {guarantee: "violated"}
 
     run(scenario)
 
@@ -102,6 +108,25 @@ def test_reads_that_are_no_snapshots_are_detected():
             assert (await Run(cluster, 10.0))["snapshots"] == "violated"
 
     run(scenario)
+
+
+def test_a_watch_that_does_not_order_its_shards_is_detected():
+    async def scenario(cluster):
+        await two_shards(cluster)
+        with patch.object(Client, "watch", partialmethod(Client.watch, ordered=False)):
+            assert await Run(cluster, 10.0) == {"order": "violated"}
+
+    run(scenario)
+
+
+def test_the_order_of_watches_is_not_checked_before_the_upgrade():
+    async def scenario(cluster):
+        await cluster.client().split("v/m")
+        verifying = Run(cluster)
+        assert await verifying == {}
+        assert GUARANTEES.keys() - verifying.findings.tested == {"order"}
+
+    run(scenario, older_releases=True)
 
 
 def test_stale_reads_are_detected_and_end_the_run_early():
@@ -214,6 +239,7 @@ def test_a_cluster_that_goes_down_for_good_does_not_pass_but_its_open_rounds_are
     monkeypatch.setattr(module, "ROUND_S", 5.0)
 
     async def scenario(cluster):
+        await until_upgraded(cluster)
         verifying = Run(cluster, 100.0)
         await cluster.sleep(2.0)
         for node in cluster.nodes:
@@ -246,7 +272,7 @@ def test_a_watch_that_stalls_silently_does_not_pass():
     async def scenario(cluster):
         verifying = Run(cluster, 3.0)
         await cluster.sleep(2.0)
-        with patch.object(Watch, "poll", lambda watch: asyncio.Event().wait()):
+        with patch.object(Watch, "poll_revision", lambda watch: asyncio.Event().wait()):
             assert await verifying == {"watch": "inconclusive"}
         assert verifying.findings.checked["watch"] >= 3
 
@@ -283,6 +309,6 @@ def test_an_outage_of_all_nodes_is_a_pause_of_every_guarantee(seconds):
         await verifying
 
         pauses = verifying.verifier.timeline.pauses
-        assert {name for name, pause_s in pauses.items() if 5.5 < pause_s < 12} == set(GUARANTEES), pauses
+        assert {name for name, pause_s in pauses.items() if 5.5 < pause_s < 12} == GUARANTEES.keys() - {"order"}, pauses
 
     run(scenario)

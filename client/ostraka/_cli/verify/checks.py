@@ -26,6 +26,7 @@ from ostraka.checking._calls import Recorded
 from ostraka.checking._explain import describe
 from ostraka.checking._picture import text
 from ostraka.checking._snapshots import VersionedCall, check_snapshots
+from ostraka.checking._watches import Delivered, check_watch, undelivered
 from ostraka.checking.transactions import check_registers
 
 type Result = Literal["passed", "violated", "inconclusive"]
@@ -46,6 +47,7 @@ GUARANTEES: Final = {
     "snapshots": Guarantee("Snapshots", "read"),
     "locks": Guarantee("Fenced locks", "write"),
     "watch": Guarantee("Complete watches", "event"),
+    "order": Guarantee("Ordered watches", "transaction"),
 }
 
 EVIDENCE_MIN: Final = 20
@@ -93,6 +95,7 @@ class Findings:
             "snapshots": _snapshot_violation(round.versioned),
             "locks": next(_lock_violations(round.locks), None),
             "watch": next(_watch_violations(round.operations, round.changes or ()), None),
+            "order": _order_violation(round),
         }
         violations = {name: first for name, first in first_violations.items() if first is not None}
 
@@ -111,13 +114,16 @@ class Findings:
             snapshots=sum(call.is_snapshot for call in round.versioned),
             locks=sum(call.is_write and call.outcome is Outcome.OK for call in round.locks),
             watch=len(round.changes or ()),
+            order=sum(bool(delivery.events) for delivery in round.deliveries),
         )
 
     @property
     def tested(self) -> list[str]:
         """The names of the guarantees that the run has tried to test."""
-        has_snapshots = self.circumstances.has_snapshots or self.checked["snapshots"]
-        return [name for name in GUARANTEES if name != "snapshots" or has_snapshots]
+        optional = {"snapshots": self.circumstances.has_snapshots, "order": self.circumstances.has_ordered_watches}
+        return [
+            name for name in GUARANTEES if optional.get(name, True) or self.checked[name] or name in self.violations
+        ]
 
     def title(self, name: str) -> str:
         """Return the title of a guarantee. If the keys were in one shard, the title does not say "cross-shard"."""
@@ -217,14 +223,42 @@ def _snapshot_violation(calls: Sequence[VersionedCall]) -> Violation | None:
     if wrong is None:
         return None
 
-    def row(call: VersionedCall) -> Row:
-        parts = {"snapshot" if call.is_snapshot else "read": call.read, "write": call.written}
-        label = ", ".join(f"{verb} {dict(versions)}" for verb, versions in parts.items() if versions)
-        return Row(label, call.began, call.ended, is_culprit=call is wrong.snapshot)
-
     missed = [call for call in calls if call.written.get(wrong.key) == wrong.needed]
     reason = f"A snapshot lacks {wrong.violates.value}: version {wrong.needed} of key {wrong.key!r}."
-    return Violation([reason], [*map(row, missed), row(wrong.snapshot)])
+    return Violation([reason], [*map(_versioned_row, missed), _versioned_row(wrong.snapshot, is_culprit=True)])
+
+
+def _order_violation(round: Round) -> Violation | None:
+    wrong = check_watch(round.versioned, _absent_counters(round), round.deliveries)
+    if wrong is None:
+        return None
+
+    involved = {*wrong.delivery.events, (wrong.key, wrong.needed)}
+    writes = [call for call in round.versioned if not involved.isdisjoint(call.written.items())]
+    reason = f"The watch {wrong.violates.value}: key {wrong.key!r} had version {wrong.found} instead of {wrong.needed}."
+    return Violation([reason], [*map(_versioned_row, writes), _delivery_row(wrong.delivery)])
+
+
+def _absent_counters(round: Round) -> dict[str, int]:
+    """Return the versions at the start of a round, for each counter that occurs in it."""
+    keys = [key for call in round.versioned for key in (*call.read, *call.written)]
+    for delivery in round.deliveries:
+        keys += [*dict(delivery.events), *(delivery.at_position or ())]
+    return dict.fromkeys(keys, 0)
+
+
+def _versioned_row(call: VersionedCall, *, is_culprit: bool = False) -> Row:
+    parts = {"snapshot" if call.is_snapshot else "read": call.read, "write": call.written}
+    label = ", ".join(f"{verb} {dict(versions)}" for verb, versions in parts.items() if versions)
+    return Row(label, call.began, call.ended, is_culprit)
+
+
+def _delivery_row(delivery: Delivered) -> Row:
+    if delivery.at_position is None:
+        label = f"watch -> {dict(delivery.events)}"
+    else:
+        label = f"read at the watch's position -> {dict(delivery.at_position)}"
+    return Row(label, delivery.at, delivery.at, is_culprit=True)
 
 
 def _lock_violations(calls: Sequence[LockCall]) -> Iterator[Violation]:
@@ -336,7 +370,9 @@ def _event_row(change: Change, *, is_culprit: bool = False) -> Row:
     return Row(f"watch -> {what} at revision {change.revision}", change.at, change.at, is_culprit)
 
 
-def is_delivered(operations: Iterable[Operation], changes: Iterable[Change]) -> bool:
-    """Return whether the watch has reached, for each key, the highest revision that an operation has seen."""
-    reached = {change.key: change.revision for change in changes}
-    return all((operation.revision or 0) <= reached.get(operation.key, 0) for operation in operations)
+def is_delivered(round: Round, *, with_counters: bool = False) -> bool:
+    """Return whether the watch has reached, for each key, the highest revision or version that a request has seen."""
+    if with_counters and undelivered(round.versioned, _absent_counters(round), round.deliveries):
+        return False
+    reached = {change.key: change.revision for change in round.changes or ()}
+    return all((operation.revision or 0) <= reached.get(operation.key, 0) for operation in round.operations)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from ostraka.checking import Kind, Operation, Outcome, dump_operations, load_operations
 from ostraka.checking._calls import Recorded
 from ostraka.checking._snapshots import VersionedCall
+from ostraka.checking._watches import Delivered
 from ostraka.checking.transactions import ReadValue, Step, Transaction, Write
 
 FORMAT = 1
@@ -58,6 +59,8 @@ class Round(NamedTuple):
     """The events of the registers, or None if the watch ended with an error during the round."""
     versioned: Sequence[VersionedCall] = ()
     """The successful calls on the keys that test snapshots."""
+    deliveries: Sequence[Delivered] = ()
+    """The transactions that the watch has delivered on those keys, if the round tests their order."""
 
 
 def has_writes(txn: Transaction) -> bool:
@@ -106,7 +109,10 @@ def without_possible_expiries(round: Round, renewed_s: float) -> Round:
         return call._replace(read={key: version for key, version in call.read.items() if version})
 
     versioned = [call if call.ended < renewed_s else without_absences(call) for call in round.versioned]
-    return round._replace(operations=operations, transfers=transfers, changes=changes, versioned=versioned)
+    deliveries = [each if each.at < renewed_s else each._replace(at_position=None) for each in round.deliveries]
+    return round._replace(
+        operations=operations, transfers=transfers, changes=changes, versioned=versioned, deliveries=deliveries
+    )
 
 
 class Doubt(NamedTuple):
@@ -126,6 +132,8 @@ class Circumstances:
     doubts: list[Doubt] = field(default_factory=list)
     has_snapshots: bool = False
     """Whether the run has tested snapshots. A history that was saved before the upgrade to 0.10 has none."""
+    has_ordered_watches: bool = False
+    """Whether the run has tested the order of the watch, which needs a cluster that was upgraded to 0.11."""
 
 
 def dump(part: Round | Circumstances) -> Iterator[str]:
@@ -142,6 +150,7 @@ def dump(part: Round | Circumstances) -> Iterator[str]:
             "locks": [asdict(call) for call in part.locks],
             "changes": part.changes,
             "versioned": part.versioned,
+            "deliveries": part.deliveries,
         }
     )
     yield from dump_operations(part.operations)
@@ -186,7 +195,8 @@ def load(lines: Iterable[str]) -> Iterator[Round | Circumstances]:
 
 def _decode_circumstances(fields: dict[str, Any]) -> Circumstances:
     doubts = [Doubt(str(name), str(why)) for name, why in fields["doubts"]]
-    return Circumstances(int(fields["shards"]), doubts, bool(fields.get("has_snapshots")))
+    tests = bool(fields.get("has_snapshots")), bool(fields.get("has_ordered_watches"))
+    return Circumstances(int(fields["shards"]), doubts, *tests)
 
 
 def _decode_round(fields: dict[str, Any], lines: Iterator[str]) -> Round:
@@ -203,7 +213,8 @@ def _decode_round(fields: dict[str, Any], lines: Iterator[str]) -> Round:
     if changes:
         changes = [_decode_change(*change) for change in changes]
     versioned = [_decode_versioned(*call) for call in fields.get("versioned", ())]
-    return Round(int(fields["round"]), operations, transfers, locks, changes, versioned)
+    deliveries = [_decode_delivery(*delivery) for delivery in fields.get("deliveries", ())]
+    return Round(int(fields["round"]), operations, transfers, locks, changes, versioned, deliveries)
 
 
 def _decode_versioned(
@@ -212,6 +223,11 @@ def _decode_versioned(
     read = {key: int(version) for key, version in read.items()}
     written = {key: int(version) for key, version in written.items()}
     return VersionedCall(int(client), float(began), float(ended), read, written, *map(bool, kind))
+
+
+def _decode_delivery(at: float, events: list[tuple[str, int]], at_position: dict[str, int] | None) -> Delivered:
+    versions = at_position and {key: int(version) for key, version in at_position.items()}
+    return Delivered(float(at), [(str(key), int(version)) for key, version in events], versions)
 
 
 def _decode_change(at: float, key: str, value: str | None, revision: int) -> Change:

@@ -75,6 +75,8 @@ def summarize(
     findings: Findings, pauses: Mapping[str, float], notes: Sequence[str], subject: Subject | None = None
 ) -> Summary:
     """Return the summary of a run, or of a saved history, which has no pauses."""
+    if "watch" in pauses:  # One watch tests both of its guarantees.
+        pauses = {**pauses, "order": pauses["watch"]}
     lines = [
         Line(name, findings.title(name), findings.result(name), findings.checked[name], pauses.get(name))
         for name in findings.tested
@@ -84,9 +86,10 @@ def summarize(
     is_partial = findings.circumstances.shards == 1
     if is_partial:
         lines.append(Line("cross_shard", GUARANTEES["transactions"].title, "not checked"))
-    if "snapshots" not in findings.tested:
-        is_partial = True
-        lines.append(Line("snapshots", GUARANTEES["snapshots"].title, "not checked"))
+    for name, guarantee in GUARANTEES.items():
+        if name not in findings.tested:
+            is_partial = True
+            lines.append(Line(name, guarantee.title, "not checked"))
 
     violations = {line.title: findings.violations[line.name] for line in lines if line.result == "violated"}
     headlines = {

@@ -18,7 +18,7 @@ the time in which this process was suspended or checking.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -30,6 +30,8 @@ from ostraka._cli.verify.history import READER, WHOLE_RUN, Change, Doubt, Round,
 from ostraka._cli.verify.timeline import Timeline
 from ostraka._cli.verify.workloads import Area, OpenRound, Workloads
 from ostraka._core.state.base import core_of
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import Event
 from ostraka._util.waiting import until
 from ostraka.aio import Client, Watch
 from ostraka.errors import (
@@ -54,6 +56,9 @@ RECOVERY_S: Final = 60.0
 """The time that the cluster gets to recover at the end of the run, and that a watch gets to catch up."""
 POLL_S: Final = 0.1
 RETRY_S: Final = 0.5
+RESUME_S: Final = 0.5
+"""The interval at which the watch is resumed from its position, and the timeout of each request for that."""
+ORDERED_WATCHES_LEVEL: Final = 18
 INCURABLE: Final = (InvalidRequest, PermissionDenied, QuotaExceeded, TooLarge, Unauthenticated)
 """The errors that end a run. Other permanent errors, such as a lost lock, concern only one step."""
 
@@ -213,6 +218,8 @@ class Verifier:
         await client.lock(self._lock).locked()  # This only tests the permission.
         self.findings.circumstances.shards = len(self._areas)
         self.findings.circumstances.has_snapshots = True
+        level = min(shard.feature_level for shard in layout.shards)
+        self.findings.circumstances.has_ordered_watches = level >= ORDERED_WATCHES_LEVEL
         self._rounds.append(OpenRound(1, self._areas, self.timeline))
         return await client.watch(prefix=self._options.prefix)
 
@@ -261,10 +268,9 @@ class Verifier:
         """Add each event to its round. A watch may fail with `Compacted`, after which another one takes over."""
         while True:
             try:
-                async with watch:
-                    async for event in watch:
-                        value = event.value if event.kind == "put" else None
-                        self._deliver(Change(self.timeline.elapsed_s(), event.key, value, event.revision))
+                while True:
+                    async with watch:
+                        watch = await self._follow_until_resumed(watch)
             except OstrakaError as error:
                 self.timeline.note("verifier", f"The watch is started again after an error: {error}")
 
@@ -276,14 +282,38 @@ class Verifier:
                     watch = await self._client.watch(prefix=self._options.prefix)
             self._forget_events()
 
-    def _deliver(self, change: Change) -> None:
-        for round in self._rounds:
-            if round.changes is not None and change.key in round.registers:
-                round.changes.append(change)
+    async def _follow_until_resumed(self, watch: Watch) -> Watch:
+        """Follow a watch for a while, read at its position, and return another watch that continues from there."""
+        while True:
+            resumes_at = self._clock.now() + RESUME_S
+            while self._clock.now() < resumes_at:
+                self._deliver(await watch.poll_revision())
 
-                # The delay of an event counts as a pause. It is 0 for a delete, and for an unacknowledged put.
-                acknowledged_s = round.acknowledged_s.get(change.value or b"", inf)
-                self.timeline.record_pause("watch", self.timeline.running_s() - acknowledged_s)
+            position = Position.parse(str(watch.position))
+            round = self._rounds[-1] if self._rounds else None
+            with suppress(OstrakaError):  # During an outage, the old watch continues.
+                if round is not None and round.changes is not None and self._tests_order:
+                    await self._workloads.read_at(round, position, RESUME_S)
+                return await self._client.watch(prefix=self._options.prefix, after=position, timeout=RESUME_S)
+
+    @property
+    def _tests_order(self) -> bool:
+        return self.findings.circumstances.has_ordered_watches
+
+    def _deliver(self, events: Sequence[Event]) -> None:
+        for round in self._rounds:
+            if round.changes is None:
+                continue
+            if self._tests_order:
+                self._workloads.record_delivery(round, events)
+            for event in events:
+                if event.key in round.registers:
+                    value = event.value if event.kind == "put" else None
+                    round.changes.append(Change(self.timeline.elapsed_s(), event.key, value, event.revision))
+
+                    # The delay of an event counts as a pause. It is 0 for a delete, and for an unacknowledged put.
+                    acknowledged_s = round.acknowledged_s.get(event.value, inf)
+                    self.timeline.record_pause("watch", self.timeline.running_s() - acknowledged_s)
 
     def _forget_events(self) -> None:
         """Exclude the open rounds from the check of the watch."""
@@ -353,9 +383,10 @@ class Verifier:
 
     async def _wait_for_watch(self, round: OpenRound) -> None:
         """Wait until the watch has caught up. Only the time in which every shard accepts writes counts."""
-        operations = round.history.operations()
         for _ in range(int(RECOVERY_S / RETRY_S)):
-            if round.changes is None or self._is_watch_stalled or is_delivered(operations, round.changes):
+            if round.changes is None or self._is_watch_stalled:
+                return
+            if is_delivered(round.recorded(), with_counters=self._tests_order):
                 return
             if self.timeline.running_s() > self._gives_up_s:
                 break

@@ -1,7 +1,7 @@
 """The requests of the workloads. Each step makes a few requests on the keys of one round, and records them.
 
 A *register* is a key that is put, deleted and read on its own. An *account* is a key that transactions change.
-A *counter* is a key that is only put, so that its version shows which of its writes a snapshot has.
+A *counter* is a key that is only put, so that its version shows which of its writes a snapshot or a watch has.
 """
 
 import re
@@ -14,11 +14,13 @@ from typing import Final, NamedTuple
 from ostraka._cli.verify.history import READER, Change, LockCall, Round
 from ostraka._cli.verify.timeline import Timeline
 from ostraka._protocol.key_ranges import next_key
-from ostraka._protocol.values import KeyValue
+from ostraka._protocol.position import Position
+from ostraka._protocol.values import Event, KeyValue
 from ostraka.aio import Client, Lease
 from ostraka.checking import Call, History, Outcome
 from ostraka.checking._calls import Stamps
 from ostraka.checking._snapshots import VersionedCall
+from ostraka.checking._watches import Delivered
 from ostraka.checking.transactions import ReadValue, Step, Transaction, Write
 from ostraka.errors import Fenced, Retryable
 from ostraka.txn import Get, Put, mod_revision
@@ -66,6 +68,8 @@ class OpenRound:
         self.versioned: list[VersionedCall] = []
         self.changes: list[Change] | None = []
         """The events of the registers, or None if the watch may have missed some."""
+        self.deliveries: list[Delivered] = []
+        """The events of the counters, up to the first that the watch may have missed."""
         self.acknowledged_s: dict[bytes, float] = {}
         """The running time at which each value of a register was acknowledged."""
         self.steps = 0
@@ -74,9 +78,8 @@ class OpenRound:
     def recorded(self) -> Round:
         """Return a copy of what has been observed so far."""
         changes = None if self.changes is None else self.changes[:]
-        return Round(
-            self.number, self.history.operations(), self.transfers[:], self.locks[:], changes, self.versioned[:]
-        )
+        on_counters = self.versioned[:], self.deliveries[:]
+        return Round(self.number, self.history.operations(), self.transfers[:], self.locks[:], changes, *on_counters)
 
 
 class Workloads:
@@ -192,6 +195,17 @@ class Workloads:
             read = _versions(round.counters, rows)
             round.versioned.append(VersionedCall(0, began, self._stamp(), read, {}, is_snapshot=True))
 
+    def record_delivery(self, round: OpenRound, events: Iterable[Event]) -> None:
+        """Record the puts of counters among the events that the watch has delivered together."""
+        puts = [(_name(each.key), each.version) for each in events if each.kind == "put" and each.key in round.counters]
+        if puts:
+            round.deliveries.append(Delivered(self._stamp(), puts))
+
+    async def read_at(self, round: OpenRound, position: Position, timeout: float) -> None:
+        """Read all counters at the position of the watch, which must deliver nothing meanwhile."""
+        rows = await self._client.get_many(round.counters, revision=position, timeout=timeout)
+        round.deliveries.append(Delivered(self._stamp(), [], _versions(round.counters, rows)))
+
     async def lock(self, round: OpenRound, process: int) -> None:
         """Acquire the lock, and write with its token and with the previous holder's, which must be rejected."""
         began = self._stamp()
@@ -259,10 +273,13 @@ def _recording(call: Call) -> Iterator[Call]:
             raise
 
 
+def _name(key: bytes) -> str:
+    return key.rpartition(b"/")[2].decode()
+
+
 def _read_step(key: bytes, row: KeyValue | None) -> ReadValue:
     """Return the checker's record of a read. It names the account by the last part of its key."""
-    _, _, last_part = key.rpartition(b"/")
-    name = last_part.decode()
+    name = _name(key)
     if row is None:
         return ReadValue(name, None)
     return ReadValue(name, row.value.decode("latin-1"), row.mod_revision)
@@ -271,7 +288,7 @@ def _read_step(key: bytes, row: KeyValue | None) -> ReadValue:
 def _versions(keys: Iterable[bytes], rows: Iterable[KeyValue | None]) -> dict[str, int]:
     """Return the version that each key has among the rows, by the last part of the key. An absent key has 0."""
     found = {row.key: row.version for row in rows if row is not None}
-    return {key.rpartition(b"/")[2].decode(): found.get(key, 0) for key in sorted(keys)}
+    return {_name(key): found.get(key, 0) for key in sorted(keys)}
 
 
 def _balance(read: ReadValue) -> int:
