@@ -50,9 +50,9 @@ EXPECTED_OUTPUT = {
 
 
 def test_every_example_is_run() -> None:
-    """test_web_examples.py runs the applications, which have a directory each."""
+    """test_web_examples.py runs the applications, which have a directory each, and test_sqlite_mirror.py the mirror."""
     found = {path.relative_to(sources.ROOT / "examples").parts[0] for path in sources.python_files("examples")}
-    assert found == {*EXPECTED_OUTPUT, "django_shop", "fastapi_shop"}
+    assert found == {*EXPECTED_OUTPUT, "django_shop", "fastapi_shop", "sqlite_mirror.py"}
 
 
 @pytest.mark.long
