@@ -2,10 +2,8 @@
 """Client and server classes corresponding to protobuf-defined services."""
 try:
     import grpc
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        f"{__name__} needs grpcio, which the SDK does not install: pip install grpcio", name=error.name
-    ) from error
+except ModuleNotFoundError:
+    raise ModuleNotFoundError(f"{__name__} needs grpcio, which the SDK does not install: pip install grpcio") from None
 import warnings
 
 from ostraka.v1 import backup_pb2 as ostraka_dot_v1_dot_backup__pb2
