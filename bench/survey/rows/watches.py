@@ -10,6 +10,8 @@ from bench.survey.catalog import CONSTANT, ETCD, LINEAR, row
 from bench.survey.side import VALUE, Side, take
 from ostraka import aio
 
+UNORDERED = "ordered=False"
+
 
 def _now(side: Side) -> Any:
     return side.etcd.revision() if side.is_etcd else side.client.position()
@@ -47,6 +49,32 @@ def bulk_events(side: Side, count: int) -> None:
     events = _events(side, side.prefix)
     with side.writing():
         side.fill(side.items(count))
+        take(events, count)
+
+
+def _watch_4_shards(side: Side) -> Iterator[object]:
+    """Split the prefix, and watch it. A baseline does not order the events."""
+    for shard in range(1, 4):
+        side.client.split(b"%b%d" % (side.prefix, shard))
+    side.nodes.stopwatch.pause(1)  # Leaders move after the splits.
+    return side.cleanup.enter_context(side.client.watch(prefix=side.prefix, ordered=not side.is_baseline))
+
+
+@row(10, LINEAR, UNORDERED, new_cluster=True)
+def put_then_event_in_4_shards(side: Side, count: int) -> None:
+    """An ordered watch must confirm that the three idle shards have no earlier event."""
+    events = _watch_4_shards(side)
+    with side.writing():
+        for _ in range(count):
+            side.put(side.prefix)
+            next(events)
+
+
+@row(500, LINEAR, UNORDERED, new_cluster=True)
+def bulk_events_in_4_shards(side: Side, count: int) -> None:
+    events = _watch_4_shards(side)
+    with side.writing():
+        side.fill([(b"%b%d/%d" % (side.prefix, number % 4, number), VALUE) for number in range(count)])
         take(events, count)
 
 
