@@ -122,7 +122,7 @@ def _measure_group(
                 shared[target] = stack.enter_context(_started(target, is_trial=options.trial))
             return shared[target].measure(row, size, is_baseline=side == BASELINE)
 
-        for factor in (FACTOR,) if options.trial else (1, FACTOR):
+        for factor in (FACTOR,) if options.trial or not options.growth else (1, FACTOR):
             for row in group:
                 size = min(row.small_size, TRIAL_SIZE_MAX) if options.trial else factor * row.small_size
                 for side, target in list(_targets(row, options, other).items())[:: -1 if number % 2 else 1]:
@@ -151,6 +151,7 @@ def _options() -> argparse.Namespace:
     add("--list", action="store_true", help="print the names of the rows, and exit")
     add("--other", type=Path, default=os.environ.get("BENCH_OTHER"), help="also run this checkout [env: BENCH_OTHER]")
     add("--no-baseline", dest="baseline", action="store_false", help="do not run the baselines")
+    add("--no-growth", dest="growth", action="store_false", help="skip the small size, which also warms the nodes up")
     add("--trial", action="store_true", help="only check that the rows work, quickly and with meaningless figures")
     options = parser.parse_args()
     if options.other is not None and not (options.other / ".venv").is_dir():
