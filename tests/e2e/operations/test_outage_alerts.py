@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from ostraka.backup.reader import BackupReader
+from ostraka.backup.restore import restore
 from ostraka.errors import ConnectionLost, OstrakaError, RestoreIncomplete
 from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.metrics.registry import Metrics
@@ -83,13 +85,22 @@ async def verifying(cluster: Cluster, hosts: list[Host], directory: Path) -> Non
         host.start()
 
 
-async def restore_interrupted(cluster: Cluster, hosts: list[Host], directory: Path) -> None:
-    async def fail_before_finish(step: str) -> None:
-        if step == "restore_finish":
-            raise ConnectionLost("the test has interrupted the restore")
+async def fail_before_finish(step: str) -> None:
+    if step == "restore_finish":
+        raise ConnectionLost("the test has interrupted the restore")
 
+
+async def restore_interrupted(cluster: Cluster, hosts: list[Host], directory: Path) -> None:
     with before_each_step(fail_before_finish), pytest.raises(RestoreIncomplete):
         await restore_into(cluster, write_backup(directory / "backup.db"))
+
+
+async def empty_and_restore_interrupted(cluster: Cluster, hosts: list[Host], directory: Path) -> None:
+    await empty(cluster, hosts, directory)
+    operator = cluster.client(*(host.address for host in cluster.nodes), timeout=30)
+    file = write_backup(directory / "backup.db")
+    with BackupReader(file) as backup, before_each_step(fail_before_finish), pytest.raises(RestoreIncomplete):
+        await restore(operator, backup, wall=cluster.nodes[0].wall)
 
 
 OUTAGES: list[tuple[Fault, int, int]] = [
@@ -101,6 +112,7 @@ OUTAGES: list[tuple[Fault, int, int]] = [
     *((fault, 1, 1) for fault in (down, empty, disk_full, disk_hung, verifying, restore_interrupted)),
     (verifying, 3, 3),
     (restore_interrupted, 3, 3),
+    (empty_and_restore_interrupted, 3, 3),
 ]
 """Each fault, the number of nodes that it strikes, and the size of the cluster."""
 

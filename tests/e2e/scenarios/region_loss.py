@@ -35,6 +35,11 @@ class Application:
         self._numbers = count()
         self.acknowledged: dict[bytes, float] = {}
         """The Unix time at which each order was acknowledged."""
+        self._sent: dict[bytes, float] = {}
+
+    def resumed_after(self, moment: float) -> list[float]:
+        """Return the times of the acknowledgements, in order, of the orders that were sent after `moment`."""
+        return [when for key, when in self.acknowledged.items() if self._sent[key] > moment]
 
     async def run(self) -> None:
         await asyncio.gather(*(self._write(time.time() + index / WRITES_PER_S) for index in range(WRITERS)))
@@ -44,6 +49,7 @@ class Application:
             await asyncio.sleep(due - time.time())
             due = max(due, time.time() - 1) + WRITERS / WRITES_PER_S  # A backlog of at most 1 s is made up.
             key = b"orders/%09d" % next(self._numbers)
+            self._sent[key] = time.time()
             with suppress(OstrakaError):
                 await self._client.put(key, VALUE)
                 self.acknowledged[key] = time.time()
@@ -75,11 +81,11 @@ class Cuts:
         return max(replaced - taken for taken, replaced in ages)
 
 
-def documented(text: str, cluster: Cluster, backups: Path) -> list[list[str]]:
-    """Return the commands of the guide's block that contains `text`."""
+def documented(text: str, cluster: Cluster, backups: Path) -> list[str]:
+    """Return the command of the guide that contains `text`."""
     block = block_with("regions", text).replace(DOCUMENTED_DIRECTORY, shlex.quote(str(backups)))
     options = [f"--endpoints={','.join(cluster.endpoints)}", "--timeout=60", "--json"]
-    return [[OSTRAKA, *options, *shlex.split(line)[1:]] for line in block.strip().splitlines()]
+    return [OSTRAKA, *options, *shlex.split(block)[1:]]
 
 
 async def survives_region_loss(directory: Path, *, keys: int, cuts: int, timed: bool = False) -> dict[str, object]:
@@ -91,8 +97,7 @@ async def survives_region_loss(directory: Path, *, keys: int, cuts: int, timed: 
         writing = asyncio.create_task(application.run())
         began = time.time()
 
-        (follow,) = documented("--follow", cluster, backups)
-        with in_background(follow, log, environment()) as follower:
+        with in_background(documented("--follow", cluster, backups), log, environment()) as follower:
             seen = Cuts(log)
             await seen.read_until(lambda: len(seen.taken_at) >= cuts // 2)
             (backups / ".start").unlink()  # The file then counts as old, and gets a successor.
@@ -133,14 +138,12 @@ async def survives_region_loss(directory: Path, *, keys: int, cuts: int, timed: 
 
 async def _restore(cluster: Cluster, backups: Path, application: Application) -> float:
     """Start empty nodes, and restore the backup. Return the time of the application's first write after that."""
+    started_at = time.time()
     cluster.start()
-    await asyncio.sleep(0.1)  # The last responses of the lost cluster are processed.
-    earlier = len(application.acknowledged)
-    for command in documented("ostraka restore", cluster, backups):
-        await asyncio.to_thread(output, *command)
+    await asyncio.to_thread(output, *documented("ostraka restore", cluster, backups))
 
     async def has_resumed() -> bool:
-        return len(application.acknowledged) > earlier + WRITERS
+        return bool(application.resumed_after(started_at))
 
     await until(has_resumed, "the application writes to the restored cluster")
-    return list(application.acknowledged.values())[earlier]
+    return application.resumed_after(started_at)[0]
