@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -39,3 +40,16 @@ def test_index_returns_the_last_location_of_each_slot(
     for segment, size in sizes:
         segments[segment] += size
     assert index.segments == segments
+
+
+@pytest.mark.parametrize("odd_one", [None, "gap", "segment", "ballot"])
+def test_dropping_thousands_of_consecutive_slots_keeps_the_totals(odd_one: str | None) -> None:
+    index = SlotIndex()
+    index.note(RecordHeader(1, 1, (1, 0, 1), 1, b""), 1, 1)
+    for slot in range(1, 3000):
+        odd = odd_one if slot == 1500 else None
+        if odd != "gap":
+            index.note(RecordHeader(1, slot, (1, 1 + (odd == "ballot"), 1), slot, b""), 1 + (odd == "segment"), slot)
+    index.drop(2990)
+    size = sum(HEADER_BYTES + slot for slot in range(2991, 3000))
+    assert (index.held, index.segments) == ((9, size), {1: size})
