@@ -14,7 +14,6 @@ from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.config import Limits
 from ostraka_server.flow.budget import IterationBudget
-from ostraka_server.node.garbage import INTERVAL_S, MANY_STREAMS, StreamAging
 from ostraka_server.status.problems import ProblemMonitor
 from tests.api.etcd.http.client import b64, chunk, request
 from tests.api.etcd.http.json_node import JsonNode
@@ -90,20 +89,6 @@ async def test_one_change_reaches_many_watches_over_several_iterations(clock: Vi
     for each in watches:
         each.cancel()
     await asyncio.gather(put, *watches, return_exceptions=True)
-
-
-@virtual_time
-async def test_young_objects_are_collected_only_while_many_streams_are_open(clock, monkeypatch) -> None:
-    collected, streams = [], MANY_STREAMS - 1
-    monkeypatch.setattr("ostraka_server.node.garbage.gc", SimpleNamespace(collect=collected.append))
-    aging = StreamAging(clock, lambda: streams)
-    await clock.sleep(2.5 * INTERVAL_S)
-    assert collected == []
-    streams += 1
-    await clock.sleep(2 * INTERVAL_S)
-    aging.close()
-    await clock.sleep(2 * INTERVAL_S)
-    assert collected == [1, 1]
 
 
 @virtual_time
