@@ -175,6 +175,7 @@ class DictBase:
 
     is_measuring = False
     progress = None
+    index_bytes = slack_bytes = 0
 
     @property
     def garbage(self) -> DictBase:

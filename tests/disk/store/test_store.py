@@ -228,6 +228,21 @@ def test_a_long_wal_is_copied_into_the_file_by_an_explicit_checkpoint(
     store.close()
 
 
+def test_a_long_wal_is_synced_even_if_a_reader_keeps_it_from_being_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The log's next sync would otherwise wait for everything that was written during a scrub or a snapshot."""
+    factory, synced = FileFactory(tmp_path / "group-1.sqlite"), []
+    store = Store.open(factory, OWNER)
+    image = store.pin()
+    monkeypatch.setattr("ostraka_server.file_system.sync", lambda descriptor: synced.append(factory.wal_size))
+    store.write(delta(1, row(b"small")))
+    store.write(delta(2, row(b"large", bytes(factory_module._WAL_BYTES))))
+    assert synced == [factory.wal_size]
+    image.remove()
+    store.close()
+
+
 def test_failed_checkpoint_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(self: FileFactory, writer: sqlite3.Connection) -> bool:
         raise sqlite3.OperationalError("disk I/O error")

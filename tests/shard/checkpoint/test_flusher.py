@@ -9,6 +9,7 @@ from ostraka_server import runner
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.levels import HIGHEST
 from ostraka_server.shard import budgets
+from ostraka_server.shard.checkpoint.flush_policy import BYTES_MIN
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.values import Ballot, Delta, Entry
 from tests.machine.bases import DictBase
@@ -100,6 +101,17 @@ async def test_many_bytes_are_flushed_immediately(clock: VirtualClock) -> None:
         await turns(20)
         assert rig.base.written == [1]
         await rig.stop()
+
+
+@virtual_time
+async def test_a_few_megabytes_start_a_flush_that_is_still_paced(clock: VirtualClock, paced: list[bool]) -> None:
+    rig = FlushedGroup(clock)
+    rig.apply(1, bytes(BYTES_MIN // 2))
+    await turns(20)
+    rig.apply(1, bytes(BYTES_MIN // 2))
+    await turns(20)
+    assert (rig.base.written, paced) == ([2], [True])
+    await rig.stop()
 
 
 @virtual_time

@@ -1,5 +1,8 @@
 """How much of a log is retained."""
 
+from itertools import count
+from random import Random
+
 import pytest
 
 from ostraka_server.disk.log import RetainedEntries
@@ -49,6 +52,21 @@ def test_log_within_both_limits_is_not_truncated(entries: int, entry_bytes: int)
 def test_log_beyond_a_limit_is_truncated_to_half_of_that_limit() -> None:
     assert truncated(7, 200, 1000) == [(GROUP, 7 + 150)]
     assert truncated(7, 20, 1000, entry_bytes=100) == [(GROUP, 7 + 15)]
+
+
+def test_replicas_truncate_at_different_sizes_below_the_limit_and_keep_half_of_it() -> None:
+    def first_truncation(seed: int) -> int:
+        log = HoldingLog(0, 0, 1)
+        limits = {"entries_max": 1024, "bytes_max": 1 << 30}
+        retention = Retention(GROUP, log, **limits, needed_from=lambda: None, truncate=print, random=Random(seed))
+        for entries in count():
+            log._held = RetainedEntries(entries, entries)
+            if retention.surplus:
+                assert entries - retention.surplus in (511, 512)
+                return entries
+
+    sizes = set(map(first_truncation, range(3)))
+    assert len(sizes) == 3 and 800 < min(sizes) < max(sizes) <= 1025
 
 
 def test_overdue_entries_are_truncated_within_the_limits_unless_they_are_unflushed_or_still_needed() -> None:

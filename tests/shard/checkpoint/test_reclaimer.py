@@ -2,9 +2,12 @@
 
 import asyncio
 from collections.abc import Iterator
+from itertools import count
+from queue import SimpleQueue
 
 import pytest
 
+from ostraka_server import runner
 from ostraka_server.disk.store import DamagedStore, DiskFull, VerificationInterrupted
 from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.flusher import Flusher
@@ -16,6 +19,8 @@ from ostraka_server.shard.checkpoint.reclaimer import (
     STEP_S,
     TRIM_INTERVAL_S,
     URGENT_BLOCKS_MIN,
+    YIELDING_SHARE,
+    YIELDING_STEP_CPU_S,
     Reclaimer,
 )
 from tests.machine.bases import DictBase
@@ -278,6 +283,42 @@ async def test_a_trim_that_is_postponed_happens_without_another_flush(clock: Vir
     assert len(rig.base.trims) == 1
     await clock.sleep(TRIM_INTERVAL_S)
     assert len(rig.base.trims) == 2 and not rig.base.has_slack
+    await rig.stop()
+
+
+@pytest.mark.parametrize(("slack_bytes", "is_low", "trims"), [(100, False, 0), (1 << 20, False, 1), (100, True, 1)])
+@virtual_time
+async def test_slack_that_the_writes_will_reuse_is_trimmed_when_they_end(clock, slack_bytes, is_low, trims) -> None:
+    rig = ReclaimedGroup(clock)
+    rig.reclaimer.conserve_space(is_low=is_low)
+    await rig.flush()
+    rig.apply()
+    rig.base.slack_steps, rig.base.slack_bytes = 1, slack_bytes
+    rig.flusher.flushed.set()
+    await clock.sleep(1.0)
+    assert len(rig.base.trims) == trims
+    await rig.flusher.flush()
+    await clock.sleep(TRIM_INTERVAL_S)
+    assert not rig.base.has_slack
+    await rig.stop()
+
+
+@pytest.mark.parametrize(("is_written", "is_low", "yields"), [(True, False, True), (True, True, False), (False,) * 3])
+@virtual_time
+async def test_upkeep_takes_short_steps_and_long_pauses_only_beside_writes(
+    clock, monkeypatch, is_written, is_low, yields
+) -> None:
+    step_cpu_s = 2 * YIELDING_STEP_CPU_S
+    monkeypatch.setattr(runner._this_thread, "jobs", SimpleQueue())
+    monkeypatch.setattr(runner, "thread_cpu_seconds", count(0.0, step_cpu_s).__next__)
+    set_reclaimable(monkeypatch, 7)
+    rig = ReclaimedGroup(clock)
+    rig.base.left = 1000
+    rig.reclaimer.conserve_space(is_low=is_low)
+    if is_written:
+        rig.apply()
+    await clock.sleep(4.5 * step_cpu_s / YIELDING_SHARE)
+    assert (len(rig.base.sizes) <= 6, max(rig.base.sizes) == 1) == (yields, yields)
     await rig.stop()
 
 

@@ -130,7 +130,7 @@ class Thresholds(NamedTuple):
     one_tier_rows: int = 250_000
     """The number of keys up to which a flush writes directly to the main tier of the index."""
     flush_rows: int = 60_000
-    """The number of rows in a full flush, from which the best size of the recent tier follows."""
+    """The number of rows in a full flush. The best size of the recent tier follows from that of the actual flushes."""
     merge_rows: int = 2048
     """The number of rows that one transaction merges. Each of them may change a page."""
     copied_bytes: int = 1024

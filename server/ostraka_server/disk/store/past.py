@@ -47,7 +47,7 @@ Sorting more rows would hold the GIL for over 20 ms. One million versions occupy
 """
 
 MERGED_ROWS_MAX = 16_384
-MERGED_BYTES_MAX = 16 << 20
+MERGED_BYTES_MAX = 8 << 20
 """The maximum size of a merged run, which bounds how much one flush rewrites."""
 
 WRITTEN_BLOCKS_MAX = 128
