@@ -52,6 +52,16 @@ def memory_bytes(pid: int, field: str) -> int:
     return int(Path(f"/proc/{pid}/status").read_text().partition(f"{field}:")[2].split()[0]) << 10
 
 
+def disk_writes(path: Path) -> int:
+    """Return the number of bytes that have been written to the disk of a path, by any process.
+
+    The counters of a process would be too high, because they count a whole unit of the page cache for each change.
+    """
+    device = path.stat().st_dev
+    counters = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()
+    return 512 * int(counters[6])
+
+
 def disk_bytes(directory: Path) -> int:
     """Return the disk space that a directory uses."""
     usage = subprocess.run(["du", "-sk", directory], capture_output=True, check=False)  # Files may vanish meanwhile.

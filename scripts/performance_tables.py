@@ -14,6 +14,7 @@ from bench import (
     queues,
     returning_clients,
     steady_load,
+    tail,
     watches,
 )
 from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, is_clear, number, ratios, spread, verdict
@@ -172,6 +173,33 @@ def _many_keys(result: Result) -> str:
     )
     size = f"{result.setup['keys']:,} keys"
     return f"{table((size, 'Ostraka:'), rows)}\n\n{result.setup['rounds']} rounds."
+
+
+def _tail(result: Result) -> str:
+    figures = (P50, P99, tail.P999, tail.BYSTANDER_P99, tail.WRITTEN)
+    rows = [
+        (load, side, *(_figure(side, figure)(rounds) for figure in figures))
+        for load, rounds in result.loads.items()
+        for side in rounds
+        if ETCD in rounds and side != tail.PREVIOUS
+    ]
+    head = ("Puts", "System", "p50 (ms):", "p99 (ms):", "p99.9 (ms):", "Other client's p99 (ms):", "kB to disk:")
+    return _with_rounds(result, table(head, rows))
+
+
+def _tail_costs(result: Result) -> str:
+    def relative(figure: str) -> Cell:
+        return lambda rounds: spread(ratios(rounds, OSTRAKA, tail.PREVIOUS, figure))
+
+    columns = {
+        "p99 (ms)": _figure(OSTRAKA, P99),
+        "p99, relative": relative(P99),
+        "Rate, relative": relative(RATE),
+        "CPU time, relative": relative(tail.CPU),
+        "kB to disk": _figure(OSTRAKA, tail.WRITTEN),
+        "kB to disk, relative": relative(tail.WRITTEN),
+    }
+    return _by_load("Puts", result.loads, columns)
 
 
 def _transactions(result: Result) -> str:
@@ -468,6 +496,7 @@ _TABLES = {
     "deployments": _deployments,
     "python-clients": _python_clients,
     "unary": _unary,
+    "tail": _tail,
     "failover": _failover,
     "slow-disks": _slow_disks,
     "data-size": _data_size,
@@ -491,6 +520,7 @@ _TABLES = {
 BLOCKS = {
     "headlines": Content(_headlines, ("python-clients", "deployments", "failover")),
     "python-rates": Content(_python_rates, ("python-clients",)),
+    "tail-costs": Content(_tail_costs, ("tail",)),
     "transfer-runs": Content(_transfer_runs, ("transfers",)),
     "site-side-effects": Content(_site_side_effects, ("site-values",)),
     "large-shard-costs": Content(_large_shard_costs, ("large-shard",)),

@@ -29,6 +29,7 @@ PAGE = "docs/concepts/performance.md"
 DETAILS_PAGE = "bench/results/README.md"
 DETAILS = (
     "python-rates",
+    "tail-costs",
     "transfer-runs",
     "queues",
     "watches",
@@ -52,6 +53,7 @@ PARTS = (
     Part("deployments", "bench.sites.deployments", "Compares puts and gets across zones and regions with etcd."),
     Part("python-clients", "bench.python_clients --json", "Compares the SDK with etcd's Python clients."),
     Part("unary", "bench.unary", "Compares one RPC per request with etcd."),
+    Part("tail", "bench.tail", "Compares the slowest puts at a fixed rate with etcd and the previous release."),
     Part("failover", "bench.failover", "Compares the pause after a leader fails with etcd's."),
     Part("slow-disks", "bench.slow_disks", "Compares the longest waits with etcd's while the leader's disk stalls."),
     Part("data-size", "bench.data_size", "Compares the put rate, memory and restart time with etcd's as data grows."),
