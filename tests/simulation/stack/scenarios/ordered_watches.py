@@ -137,6 +137,7 @@ class _Run:
             node.kill()
             node.start()
         self._follow("replay", ALL, start, _Follower.take_transactions)
+        self._follow("replay of one shard", ONE_SHARD, start, _Follower.take_transactions)
         await self._check()
 
     def _follow(self, name: str, keys: tuple[str, str], start: Position, way) -> None:
