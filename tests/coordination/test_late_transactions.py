@@ -12,6 +12,7 @@ from ostraka._protocol.snapshots import snapshot_command
 from ostraka.errors import OutOfBounds
 from ostraka.txn import Count, Delete, Get, Increment, Put
 from ostraka.v1.access_pb2 import READ, AccessGrant
+from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.coordination import cuts, late_keys
 from ostraka_server.machine.mvcc.stamps import origin_of
 from tests.coordination.late_parts import now_ms, resolves_withheld, with_late_key
@@ -99,6 +100,10 @@ def test_a_part_that_is_staged_before_the_upgrade_and_resolved_after_it_is_late(
 
 
 def test_a_get_at_a_time_waits_only_for_a_part_that_was_staged_by_then() -> None:
+    async def exists(client: SimulatedClient, at_ms: int) -> bool:
+        command = Command(get={"key": b"y", "at_unix_ms": at_ms}).SerializeToString()
+        return (await client._core.caller.read(command, b"y", timeout=5)).get.HasField("kv")
+
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
         before_ms = now_ms(cluster)
@@ -106,10 +111,10 @@ def test_a_get_at_a_time_waits_only_for_a_part_that_was_staged_by_then() -> None
         async with resolves_withheld():
             await client.txn(then=[Put("a", ""), Put("y", "")])
             await cluster.sleep(0.1)
-            assert await client.get("y", at=before_ms / 1000) is None
-            reading = asyncio.create_task(client.get("y", at=now_ms(cluster) / 1000))
+            assert not await exists(client, before_ms)
+            reading = asyncio.create_task(exists(client, now_ms(cluster)))
             await cluster.sleep(0.1)
-        assert await reading is not None
+        assert await reading
 
     run(scenario)
 
