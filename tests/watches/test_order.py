@@ -1,14 +1,17 @@
 """Ordered watches against a simulated cluster: whole transactions, causes first, and what holds them back."""
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
 
 from ostraka import Position
-from ostraka._protocol.feed import order
+from ostraka._protocol.feed import order, ordered
 from ostraka.errors import Compacted
 from ostraka.txn import Delete, Put, absent, exists
+from ostraka_server.api.v1.watch_service import _GatewaySource
 from ostraka_server.coordination import cuts
 from ostraka_server.machine.mvcc import stamps
 from tests.coordination.late_parts import resolves_withheld
@@ -35,6 +38,21 @@ async def transactions(watch, idle_s: float = 0.5) -> list[str]:
         assert [event.more for event in events] == [True] * (len(events) - 1) + [False]
         found.append(" ".join(event.key.decode() for event in events))
     return found
+
+
+@contextmanager
+def held_counts() -> Iterator[list[int]]:
+    """Record the number of events that any feed holds, whenever it grows."""
+    counts: list[int] = []
+    add = order.Order.add
+
+    def add_and_count(self, revisions) -> int:
+        time = add(self, revisions)
+        counts.append(len(self))
+        return time
+
+    with patch.object(order.Order, "add", add_and_count):
+        yield counts
 
 
 async def overtaken(client) -> None:
@@ -151,6 +169,8 @@ def test_a_watch_behind_a_stuck_transaction_names_it_and_holds_few_events(start,
         for key in later:
             await client.put(key, bytes(4000))
         await cluster.sleep(2.5)
+        assert not watch.current
+        await cluster.sleep(70 if is_committed else 0)  # This outlasts the timeouts of the requests.
         assert await watch.poll(0) is None
         assert [key for key in await transactions(unordered) if key != "a"] == later
         obstacle = "an unfinished transaction that shard 1 coordinates, with keys in shard 2"
@@ -170,17 +190,9 @@ def test_a_watch_behind_a_stuck_transaction_names_it_and_holds_few_events(start,
         await watch.close()
         await unordered.close()
 
-    sizes = []
-    add = order.Order.add
-
-    def add_and_measure(self, events) -> int:
-        time = add(self, events)
-        sizes.append(len(self))
-        return time
-
-    with patch.object(order, "HELD_EVENTS_MAX", 10), patch.object(order.Order, "add", add_and_measure):
+    with patch.object(order, "HELD_EVENTS_MAX", 10), held_counts() as counts:
         run(scenario, size=1)
-    assert max(sizes) <= 10 + 8 + 2  # These are the limit, one page and the transaction.
+    assert max(counts) <= 10 + 8 + 2  # These are the limit, one page and the transaction.
     assert sum("is waiting for an unfinished transaction" in message for message in caplog.messages) == 1
 
 
@@ -197,15 +209,13 @@ def test_a_shard_that_does_not_respond_holds_back_only_ordered_watches_of_its_ke
         await cluster.sleep(5)
         assert whole.current
 
-        (group,) = cluster.groups(cluster.group_numbers[-1])
-        held = []
-        with patch.object(type(group), "submit", _unless(group, held)):
-            await client.put("a", "")
-            assert [await transactions(watch, 2.5) for watch in watches] == [[], ["a"], ["a"]]
-            assert whole.waiting_for == "the shard of the key b'm'"
-            assert lower.current
-        for call in held:
-            group.submit(call)
+        withholder = Withholder(cluster)
+        rules = [withholder.withhold(kind, b"m") for kind in ("cut", "range")]  # These reads need a majority.
+        await client.put("a", "")
+        assert [await transactions(watch, 2.5) for watch in watches] == [[], ["a"], ["a"]]
+        assert (whole.waiting_for, lower.current) == ("shard 2", True)
+        for rule in rules:
+            withholder.release(rule)
         assert (await transactions(whole, 5), whole.current) == (["a"], True)
         for watch in watches:
             await watch.close()
@@ -214,9 +224,37 @@ def test_a_shard_that_does_not_respond_holds_back_only_ordered_watches_of_its_ke
     run(scenario, size=1)
 
 
-def _unless(group, held: list):
-    submit = type(group).submit
-    return lambda self, call: held.append(call) if self is group else submit(self, call)
+def test_a_stream_holds_few_events_while_its_node_is_short_of_memory() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await two_shards(cluster)
+        stream = await Stream(cluster, cluster.nodes[0], **ALL).started()
+        with held_counts() as counts:
+            async with resolves_withheld():
+                await client.txn(then=[Put("a", ""), Put("y", "")])
+                for number in range(20):
+                    await client.put_many({f"b{number}-{each}": "" for each in range(4)})
+        assert len(await stream.keys(82)) == 82
+        assert max(counts) <= ordered.SCARCE_EVENTS_MAX + 4
+        stream.cancel()
+
+    with patch.object(_GatewaySource, "is_short_of_memory", True):
+        run(scenario, size=1)
+
+
+def test_a_subscription_with_a_filter_marks_the_last_event_that_it_receives() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, events = await two_shards(cluster), []
+        await client.put("z", "")
+        subscription = client.on_change(prefix="", only="put")(events.append)
+        await subscription.started()
+        await client.txn(then=[Put("a", ""), Put("y", ""), Delete("z")])
+        await cluster.sleep(0.5)
+        assert [(event.key, event.more) for event in events] == [(b"a", True), (b"y", False)]
+        assert (subscription.current, subscription.waiting_for) == (True, None)
+        await subscription.close()
+        assert not subscription.current
+
+    run(scenario, size=1)
 
 
 def test_a_watch_of_one_shard_takes_no_snapshot_and_watches_of_several_share_one() -> None:

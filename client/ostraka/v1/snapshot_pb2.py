@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from ostraka.v1 import common_pb2 as ostraka_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19ostraka/v1/snapshot.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\"\xf3\x01\n\x0fSnapshotRequest\x12\x31\n\x06ranges\x18\x01 \x03(\x0b\x32!.ostraka.v1.SnapshotRequest.Range\x12\x12\n\nat_unix_ms\x18\x02 \x01(\x04\x12\x13\n\x0btakes_ahead\x18\x03 \x01(\x08\x12\x35\n\x08includes\x18\x04 \x03(\x0b\x32#.ostraka.v1.SnapshotRequest.Changes\x1a#\n\x05Range\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\x1a(\n\x07\x43hanges\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x10\n\x08revision\x18\x02 \x01(\x04\"f\n\x10SnapshotResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12&\n\x08position\x18\x02 \x01(\x0b\x32\x14.ostraka.v1.Position\"x\n\nCutRequest\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\x12\x0c\n\x04time\x18\x03 \x01(\x04\x12\x12\n\nat_unix_ms\x18\x04 \x01(\x04\x12\x14\n\x0craises_clock\x18\x05 \x01(\x08\x12\x16\n\x0eis_lower_bound\x18\x06 \x01(\x08\"\x9a\x02\n\x0b\x43utResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0b\n\x03now\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12*\n\x04late\x18\x04 \x03(\x0b\x32\x1c.ostraka.v1.CutResponse.Late\x12\x15\n\rfinal_through\x18\x05 \x01(\x04\x12\x0f\n\x07\x65\x61rlier\x18\x06 \x01(\x04\x12\x0c\n\x04time\x18\x07 \x01(\x04\x12(\n\x05\x61head\x18\x08 \x03(\x0b\x32\x19.ostraka.v1.RevisionRange\x1a\x34\n\x04Late\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19ostraka/v1/snapshot.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\"\xf3\x01\n\x0fSnapshotRequest\x12\x31\n\x06ranges\x18\x01 \x03(\x0b\x32!.ostraka.v1.SnapshotRequest.Range\x12\x12\n\nat_unix_ms\x18\x02 \x01(\x04\x12\x13\n\x0btakes_ahead\x18\x03 \x01(\x08\x12\x35\n\x08includes\x18\x04 \x03(\x0b\x32#.ostraka.v1.SnapshotRequest.Changes\x1a#\n\x05Range\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\x1a(\n\x07\x43hanges\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x10\n\x08revision\x18\x02 \x01(\x04\"\x89\x01\n\x10SnapshotResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12&\n\x08position\x18\x02 \x01(\x0b\x32\x14.ostraka.v1.Position\x12\x0e\n\x06starts\x18\x03 \x03(\x0c\x12\x11\n\trevisions\x18\x04 \x03(\x04\"x\n\nCutRequest\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\x12\x0c\n\x04time\x18\x03 \x01(\x04\x12\x12\n\nat_unix_ms\x18\x04 \x01(\x04\x12\x14\n\x0craises_clock\x18\x05 \x01(\x08\x12\x16\n\x0eis_lower_bound\x18\x06 \x01(\x08\"\x9a\x02\n\x0b\x43utResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0b\n\x03now\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12*\n\x04late\x18\x04 \x03(\x0b\x32\x1c.ostraka.v1.CutResponse.Late\x12\x15\n\rfinal_through\x18\x05 \x01(\x04\x12\x0f\n\x07\x65\x61rlier\x18\x06 \x01(\x04\x12\x0c\n\x04time\x18\x07 \x01(\x04\x12(\n\x05\x61head\x18\x08 \x03(\x0b\x32\x19.ostraka.v1.RevisionRange\x1a\x34\n\x04Late\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,12 +38,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SNAPSHOTREQUEST_RANGE']._serialized_end=268
   _globals['_SNAPSHOTREQUEST_CHANGES']._serialized_start=270
   _globals['_SNAPSHOTREQUEST_CHANGES']._serialized_end=310
-  _globals['_SNAPSHOTRESPONSE']._serialized_start=312
-  _globals['_SNAPSHOTRESPONSE']._serialized_end=414
-  _globals['_CUTREQUEST']._serialized_start=416
-  _globals['_CUTREQUEST']._serialized_end=536
-  _globals['_CUTRESPONSE']._serialized_start=539
-  _globals['_CUTRESPONSE']._serialized_end=821
-  _globals['_CUTRESPONSE_LATE']._serialized_start=769
-  _globals['_CUTRESPONSE_LATE']._serialized_end=821
+  _globals['_SNAPSHOTRESPONSE']._serialized_start=313
+  _globals['_SNAPSHOTRESPONSE']._serialized_end=450
+  _globals['_CUTREQUEST']._serialized_start=452
+  _globals['_CUTREQUEST']._serialized_end=572
+  _globals['_CUTRESPONSE']._serialized_start=575
+  _globals['_CUTRESPONSE']._serialized_end=857
+  _globals['_CUTRESPONSE_LATE']._serialized_start=805
+  _globals['_CUTRESPONSE_LATE']._serialized_end=857
 # @@protoc_insertion_point(module_scope)

@@ -178,6 +178,8 @@ def check_snapshot(request: SnapshotRequest) -> Rejected | None:
     have_keys = all(keys.start and (not keys.end or keys.start < keys.end) for keys in ranges)
     if not (have_keys and all(left.end and left.end <= right.start for left, right in pairwise(ranges))):
         return invalid("a range is empty or out of order: pass ascending ranges that do not overlap")
+    if len(request.includes) > KEYS_TOGETHER_MAX:
+        return invalid(f"includes must have at most {KEYS_TOGETHER_MAX} entries; got {len(request.includes)}")
     return None
 
 

@@ -37,6 +37,8 @@ class WatchSource:
     the interval at which failover checks the node of a request that waits for changes.
     """
 
+    is_short_of_memory = False
+
     def __init__(
         self,
         caller: ClusterCaller,

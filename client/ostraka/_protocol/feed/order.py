@@ -1,17 +1,18 @@
 """Holds the events of a watch until they can be delivered as whole transactions in order. This module does no I/O.
 
-DESIGN.md has the rules, and explains stamps and floors.
+DESIGN.md has the rules, and explains stamps and floors. The unit of all work here is a revision instead of an event,
+because one range delete can have millions of events.
 """
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import accumulate, groupby
-from operator import itemgetter
-from typing import Final
+from itertools import accumulate, chain, groupby, pairwise
+from operator import attrgetter, itemgetter
+from typing import Final, NamedTuple
 
-from ostraka._protocol.feed.cursor import Ahead, Cursor, Part
+from ostraka._protocol.feed.cursor import Cursor
 from ostraka._protocol.key_ranges import next_key
 from ostraka.v1.watch_pb2 import Event
 
@@ -22,88 +23,130 @@ HELD_BYTES_MAX: Final = 16 << 20
 LATE_KEYS_MAX: Final = 1024
 """With more late keys than this, a position has revisions ahead even if the client has not asked for them."""
 
-type _Held = tuple[int, int, bytes, int, int, Event]
-"""The time, the origin, the key, the revision and the size of an event, and that event."""
+_TIME, _STAMP, _PLACE = itemgetter(0), itemgetter(0, 1), itemgetter(0, 1, 2)
+_REVISION_OF_EVENT: Final = attrgetter("kv.mod_revision")
 
-_TIME, _SIZE, _EVENT = itemgetter(0), itemgetter(4), itemgetter(5)
-_PLACE: Final = itemgetter(0, 1, 2, 3)
+
+class Revision(NamedTuple):
+    """The events of one revision of one part, in key order."""
+
+    time: int
+    """The logical time of the commit, or 0 if the revision has no stamp."""
+    origin: int
+    """The origin of the stamp, or `number` if there is none."""
+    first_key: bytes
+    last_key: bytes
+    number: int
+    size_bytes: int
+    events: Sequence[Event]
+
+    def parts_in(self, starts: Sequence[bytes]) -> range:
+        """Return the indexes of its parts among those that begin at `starts`. A split can have divided its own."""
+        return range(bisect_right(starts, self.first_key) - 1, bisect_right(starts, self.last_key))
+
+
+def revisions_in(events: Iterable[Event]) -> list[Revision]:
+    """Group the events of one part."""
+    revisions = []
+    for number, group in groupby(events, _REVISION_OF_EVENT):
+        own = list(group)
+        first = own[0]
+        size_bytes = sum(map(Event.ByteSize, own))
+        keys = first.kv.key, own[-1].kv.key
+        revisions.append(Revision(first.time, first.origin or number, *keys, number, size_bytes, own))
+    return revisions
 
 
 @dataclass(eq=False)
 class Step:
     """Whole transactions in the order of their delivery. It may be empty."""
 
-    events: Sequence[Event]
+    revisions: Sequence[Revision]
     reached: Cursor
-    """A position whose changes have all been delivered after this step. Late events of the step can lie beyond it."""
+    """A position whose changes have all been delivered after this step. Its late revisions can lie beyond it."""
     takes_ahead: bool = True
-    """Whether the positions name late events by their revisions, instead of their keys."""
+    """Whether the positions name late revisions by their numbers, instead of their keys."""
+    events: Sequence[Event] = field(init=False)
     _latest: tuple[int, Cursor] | None = field(default=None, init=False)
-    """The number of events for which `partly_applied_to` was called last, and its result."""
+    """The number of revisions that the latest call of `partly_applied_to` has applied, and its result."""
+
+    def __post_init__(self) -> None:
+        self.events = list(chain.from_iterable([revision.events for revision in self.revisions]))
 
     def _replace(self, *, events: Sequence[Event]) -> Step:
-        """Return a step with only some of the events, as the method of a batch does."""
-        return Step(events, self.reached, self.takes_ahead)
+        """Return a step with only some of this one's events, as the method of a batch does."""
+        if len(events) == len(self.events):
+            return self
+        kept = set(map(id, events))
+        filtered = (each._replace(events=[one for one in each.events if id(one) in kept]) for each in self.revisions)
+        return Step([revision for revision in filtered if revision.events], self.reached, self.takes_ahead)
+
+    def continuations(self) -> list[bool]:
+        """Return for each event whether the next one belongs to the same transaction."""
+        continues = [True] * len(self.events)
+        for count, _ in self._ends[1:]:
+            continues[count - 1] = False
+        return continues
 
     def applied_to(self, cursor: Cursor) -> Cursor:
         """Return the position after this step, given the one before it."""
-        return self._including(cursor.joined(self.reached), self.events)
+        return self._including(cursor.joined(self.reached), self.revisions)
 
     def partly_applied_to(self, cursor: Cursor, count: int) -> Cursor:
         """Return the position after the transactions that lie wholly within the first `count` events."""
-        count = self._boundaries[bisect_right(self._boundaries, count) - 1]
+        _, stop = self._ends[bisect_right(self._ends, count, key=itemgetter(0)) - 1]
 
         # A consumer may ask after each of many events, so each call continues from the previous one.
         latest = self._latest
-        done, cursor = latest if latest is not None and latest[0] <= count else (0, cursor)
-        revisions = [0] * len(self.reached.starts)
-        for index, revision in self._progress[done:count]:
-            revisions[index] = revision
+        first, cursor = latest if latest is not None and latest[0] <= stop else (0, cursor)
+        numbers = [0] * len(self.reached.starts)
+        for index, number in chain.from_iterable(self._progress[first:stop]):
+            numbers[index] = number
 
-        reached = Cursor(self.reached.starts, tuple(revisions), cursor.end)
-        cursor = self._including(cursor.joined(reached), self.events[done:count])
-        self._latest = count, cursor
+        reached = Cursor(self.reached.starts, tuple(numbers), cursor.end)
+        cursor = self._including(cursor.joined(reached), self.revisions[first:stop])
+        self._latest = stop, cursor
         return cursor
 
     @cached_property
-    def _boundaries(self) -> list[int]:
-        """The numbers of events after which no transaction is incomplete."""
-        return [0, *accumulate(len(list(events)) for _, events in groupby(self.events, transaction_of))]
+    def _ends(self) -> list[tuple[int, int]]:
+        """The numbers of events and of revisions after which no transaction is incomplete."""
+        counts = list(accumulate([len(revision.events) for revision in self.revisions]))
+        stamps = pairwise([*map(_STAMP, self.revisions), None])
+        return [(0, 0), *[(counts[index], index + 1) for index, (own, later) in enumerate(stamps) if own != later]]
 
     @cached_property
-    def _progress(self) -> list[tuple[int, int]]:
-        """For each event, the index of its part, and the revision up to which that part is complete after the event."""
-        revisions = list(self.reached.revisions)
+    def _progress(self) -> list[list[tuple[int, int]]]:
+        """For each revision, the index of each of its parts, and up to which number that part is complete after it."""
+        numbers = list(self.reached.revisions)
         progress = []
-        for event in reversed(self.events):
-            index = bisect_right(self.reached.starts, event.kv.key) - 1
-            progress.append((index, revisions[index]))
-            revisions[index] = min(revisions[index], event.kv.mod_revision - 1)
+        for revision in reversed(self.revisions):
+            progress.append([(index, numbers[index]) for index in revision.parts_in(self.reached.starts)])
+            for index, number in progress[-1]:
+                numbers[index] = min(number, revision.number - 1)
         return progress[::-1]
 
-    def _including(self, cursor: Cursor, events: Iterable[Event]) -> Cursor:
-        """Add to a position those events that have overtaken an earlier revision of their shard."""
-        changes = [(event.kv.key, event.kv.mod_revision) for event in events]
-        late = [change for change in changes if change[1] > cursor.revision_of_part(change[0])]
-        if cursor.has_late_changes:
-            late = [change for change in late if not cursor.includes(*change)]
+    def _including(self, cursor: Cursor, revisions: Iterable[Revision]) -> Cursor:
+        """Add to a position those revisions that have overtaken an earlier one of their part."""
+        late = [
+            (index, revision)
+            for revision in revisions
+            for index in revision.parts_in(cursor.starts)
+            if revision.number > cursor.revisions[index]
+        ]
         if not late:
             return cursor
 
-        if not self.takes_ahead and len(cursor.late) + len(late) <= LATE_KEYS_MAX:
-            keys: list[Part] = [(key, next_key(key), revision) for key, revision in late]
+        if not self.takes_ahead and len(cursor.late) + sum(len(each.events) for _, each in late) <= LATE_KEYS_MAX:
+            keys = [(event.kv.key, next_key(event.kv.key), each.number) for _, each in late for event in each.events]
             return cursor.with_late((*cursor.late, *keys))
-        parts = list(cursor.parts())
-        ahead: set[Ahead] = set(cursor.ahead)
-        for key, revision in late:
-            start, end, _ = parts[bisect_right(cursor.starts, key) - 1]
-            ahead.add((start, end, revision - 1, revision))
-        return cursor.with_ahead(ahead)
-
-
-def transaction_of(event: Event) -> tuple[int, int]:
-    """Return what adjacent events of a step have in common if they belong to one transaction."""
-    return event.time, event.origin or event.kv.mod_revision
+        ends = (*cursor.starts[1:], cursor.end)
+        ahead = [
+            (cursor.starts[index], ends[index], each.number - 1, each.number)
+            for index, each in late
+            if not (cursor.includes(each.first_key, each.number) and cursor.includes(each.last_key, each.number))
+        ]
+        return cursor.with_ahead((*cursor.ahead, *ahead))
 
 
 class Order:
@@ -111,46 +154,44 @@ class Order:
 
     def __init__(self) -> None:
         self.size_bytes = 0
-        self._held: list[_Held] = []
-        """The events in the order of their stamps, keys and revisions."""
+        self.held: list[Revision] = []
+        """The revisions in the order of their stamps and keys. Callers must not modify them."""
+        self._count = 0
 
     def __len__(self) -> int:
-        return len(self._held)
+        return self._count
 
     @property
     def is_full(self) -> bool:
         """Whether the events have reached the limit of their number or their size."""
-        return len(self._held) >= HELD_EVENTS_MAX or self.size_bytes >= HELD_BYTES_MAX
+        return self._count >= HELD_EVENTS_MAX or self.size_bytes >= HELD_BYTES_MAX
 
-    def add(self, events: Iterable[Event]) -> int:
-        """Hold one or more events, and return the highest of their times."""
-        added = [(each.time, each.origin, each.kv.key, each.kv.mod_revision, each.ByteSize(), each) for each in events]
-        added.sort(key=_PLACE)
-        self.size_bytes += sum(map(_SIZE, added))
+    def add(self, revisions: Iterable[Revision]) -> int:
+        """Hold one or more revisions, and return the highest of their times."""
+        added = sorted(revisions, key=_PLACE)
+        self._account(added, 1)
 
-        # Most events follow all that are held, so only the overlap is sorted again.
-        first = bisect_left(self._held, added[0][0], key=_TIME)
-        self._held[first:] = sorted((*self._held[first:], *added), key=_PLACE)
-        return added[-1][0]
+        # Most revisions follow all that are held, so only the overlap is sorted again.
+        first = bisect_left(self.held, added[0].time, key=_TIME)
+        self.held[first:] = sorted((*self.held[first:], *added), key=_PLACE)
+        return added[-1].time
 
-    def release(self, floor: float, snapshot: Cursor | None = None, snapshot_floor: float = 0) -> list[Event]:
-        """Remove and return the events before `floor`, and those of `snapshot` before `snapshot_floor`."""
-        held = self._held
+    def release(self, floor: float, snapshot: Cursor | None = None, snapshot_floor: float = 0) -> list[Revision]:
+        """Remove and return the revisions before `floor`, and those of `snapshot` before `snapshot_floor`."""
+        held = self.held
         stop = bisect_left(held, floor, key=_TIME)
         released = held[:stop]
-        kept: list[_Held] = []
+        kept: list[Revision] = []
         if snapshot is not None:
             first, stop = stop, bisect_left(held, snapshot_floor, stop, key=_TIME)
-            for item in held[first:stop]:
-                (released if snapshot.includes(item[2], item[3]) else kept).append(item)
+            for revision in held[first:stop]:
+                (released if snapshot.includes(revision.first_key, revision.number) else kept).append(revision)
 
         held[:stop] = kept
-        self.size_bytes -= sum(map(_SIZE, released))
-        return list(map(_EVENT, released))
+        self._account(released, -1)
+        return released
 
-    def revisions_by_part(self, starts: Sequence[bytes]) -> dict[int, list[int]]:
-        """Return the revisions of the held events, by the index of their part among parts that begin at `starts`."""
-        revisions: dict[int, list[int]] = {}
-        for _, _, key, revision, _, _ in self._held:
-            revisions.setdefault(bisect_right(starts, key) - 1, []).append(revision)
-        return revisions
+    def _account(self, revisions: Iterable[Revision], sign: int) -> None:
+        for revision in revisions:
+            self._count += sign * len(revision.events)
+            self.size_bytes += sign * revision.size_bytes

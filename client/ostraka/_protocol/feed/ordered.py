@@ -5,13 +5,13 @@ DESIGN.md has the rules.
 
 import asyncio
 from collections.abc import Sequence
-from itertools import groupby
+from itertools import chain, groupby, repeat
 from math import inf
 from typing import ClassVar, Final, override
 
 from ostraka._protocol.feed.cursor import Cursor
 from ostraka._protocol.feed.feed import Batch, Feed, FeedSource, WatchedPart
-from ostraka._protocol.feed.order import Order, Step
+from ostraka._protocol.feed.order import Order, Revision, Step, revisions_in
 from ostraka._protocol.feed.stalls import find_obstacle
 from ostraka._protocol.pacing import BulkPacer
 from ostraka._protocol.snapshots import snapshot_command
@@ -26,8 +26,11 @@ STALL_S: Final = 1.0
 STALL_REPEAT_S: Final = 10.0
 """The interval at which a stalled feed looks again."""
 
-LOOK_AHEAD_PAUSE_S: Final = 0.1
-"""The interval at which a full feed asks whether a staged transaction has been resolved."""
+SCARCE_EVENTS_MAX: Final = 16
+"""The number of held events at which a feed is full while its source is short of memory."""
+
+LOOK_AHEAD_PAUSES_S: Final = 0.01, 0.1, 1.0
+"""The pauses after which a full feed asks again whether a transaction has been resolved. The last one repeats."""
 
 
 def feed_class(request: WatchRequest, *, is_cache: bool = False) -> type[Feed]:
@@ -90,27 +93,24 @@ class OrderedFeed(Feed):
             return
 
         part.floor = max(part.floor, response.floor)
-        released: list[Event] = []
-        for has_stamps, events in groupby(batch.events, key=lambda event: event.time > 0):
+        released: list[Revision] = []
+        for has_stamps, revisions in groupby(revisions_in(batch.events), key=lambda revision: revision.time > 0):
             if has_stamps:
-                part.latest_time = max(part.latest_time, self._order.add(events))
+                part.latest_time = max(part.latest_time, self._order.add(revisions))
                 continue
             if len(self._parts) == 1:  # The shard has omitted the stamps, because nothing can precede these events.
                 released += self._order.release(inf)
-            released += events
+            released += revisions
         self._release(released)
 
-    def _release(self, released: Sequence[Event] = ()) -> None:
+    def _release(self, released: Sequence[Revision] = ()) -> None:
         """Queue `released` and the events that have become ready, and request what the remaining ones need."""
         order = self._order
         behind = self._parts_behind()
-        if self._snapshot is None:
-            events = [*released, *order.release(_lowest_floor(self._parts))]
-        else:
-            events = [*released, *order.release(_lowest_floor(self._parts), self._snapshot, _lowest_floor(behind))]
-        if events or not order:
-            self._queue(Step(events, self._reached(), self._takes_ahead))
-        if events or not self._is_holding:
+        released = [*released, *order.release(_lowest_floor(self._parts), self._snapshot, _lowest_floor(behind))]
+        if released or not order:
+            self._queue(Step(released, self._reached(), self._takes_ahead))
+        if released or not self._is_holding:
             self._note_progress()
         self._is_holding = bool(order)
 
@@ -147,8 +147,9 @@ class OrderedFeed(Feed):
         revisions = list(received.revisions)
         if end is not None:  # A part reads beyond its revision in a position with late changes.
             revisions = list(map(min, revisions, map(end.revision_of_part, received.starts), strict=True))
-        for index, held in self._order.revisions_by_part(received.starts).items():
-            revisions[index] = min(revisions[index], min(held) - 1)
+        for held in self._order.held:
+            for index in held.parts_in(received.starts):
+                revisions[index] = min(revisions[index], held.number - 1)
         return Cursor(received.starts, tuple(revisions), received.end)
 
     # Snapshots
@@ -174,24 +175,29 @@ class OrderedFeed(Feed):
 
         self._snapshot = snapshot
         goal = snapshot.rounded_up()
-        self.hurry(goal)
-        for part in self._parts:
-            part.snapshot_revision = goal.revision_of_part(part.start_key)
+        if goal != self._received():  # After a lone change, the parts have reached the snapshot already.
+            self.hurry(goal)
+            for part in self._parts:
+                part.snapshot_revision = goal.revision_of_part(part.start_key)
         self._release()
 
     async def _request_snapshot(self) -> Cursor:
         """Return the position of any snapshot that includes the held events."""
         command = snapshot_command([(self._start_key, self._end_key)], takes_ahead=True)
         starts = [part.start_key for part in self._parts]
-        for index, held in self._order.revisions_by_part(starts).items():
-            command.snapshot.includes.add(key=starts[index], revision=max(held))
+        highest: dict[int, int] = {}
+        for held in self._order.held:
+            index = held.parts_in(starts).start
+            highest[index] = max(held.number, highest.get(index, 0))
+        for index, revision in highest.items():
+            command.snapshot.includes.add(key=starts[index], revision=revision)
         return await self._snapshot_from(self._source.follow, command)
 
     # Limiting the memory
 
     @override
     def _resume(self) -> None:
-        if not (self._is_holding and self._order.is_full):
+        if not (self._is_holding and self._is_full()):
             super()._resume()
             return
 
@@ -205,20 +211,23 @@ class OrderedFeed(Feed):
             else:
                 self._start_polling(part)
 
+    def _is_full(self) -> bool:
+        return self._order.is_full or (len(self._order) >= SCARCE_EVENTS_MAX and self._source.is_short_of_memory)
+
     def _resume_while_holding(self) -> None:
         """Let parts continue although the consumer has had nothing to take."""
         self._resume()
 
     async def _look_ahead(self, part: WatchedPart) -> None:
         """Read the late transactions that hold a part back, without the many events that may precede their resolves."""
-        while True:
+        for pause_s in chain(LOOK_AHEAD_PAUSES_S, repeat(LOOK_AHEAD_PAUSES_S[-1])):
             response = (await self._source.follow(self._probe(part, ChangesRequest.LISTING_LATE))).changes
             self._check_cluster(response.header)
             if response.end:
                 self._start_polling(self._divide(part, response.end))
             if response.floor > part.floor:
                 break
-            await self._clock.sleep(LOOK_AHEAD_PAUSE_S)
+            await self._clock.sleep(pause_s)
 
         events: list[Event] = []
         for late in response.late:
@@ -298,7 +307,7 @@ class SnapshotFeed(OrderedFeed):
             super()._accept(part, batch, response)
             return
         if batch.events:
-            self._order.add(batch.events)
+            self._order.add(revisions_in(batch.events))
         self._release()
 
     @override
