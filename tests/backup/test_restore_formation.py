@@ -24,7 +24,7 @@ from ostraka.errors import (
     Unauthenticated,
 )
 from ostraka.v1.access_pb2 import ACCESS_AUDIT, ACCESS_OFF, ACCESS_ON, ADMIN, READ, WRITE, AccessMode, PolicyChange
-from ostraka.v1.common_pb2 import ChangeAuthor
+from ostraka.v1.common_pb2 import ChangeAuthor, ErrorDetail
 from ostraka_server.access import restoring
 from ostraka_server.access.changes import ChangeError, Draft, rejected
 from ostraka_server.access.pages import HEAD_KEY, StoredPolicy, page_key
@@ -284,6 +284,18 @@ def test_the_mode_of_init_locks_out_no_application_unasked(tmp_path: Path, mode:
             await ada.access.change(PolicyChange(set_mode=ACCESS_ON))
         await restore_as(cluster, hosts, path, credentials, keep_access_on=choice == "keep")
         assert (await ada.access.policy()).mode == (ACCESS_OFF if choice == "access off" else ACCESS_ON)
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize(("cluster_id", "error"), [(0, RestoreRejected), (7, Unauthenticated)])
+def test_rejected_credentials_lead_to_the_emergency_token(
+    tmp_path: Path, cluster_id: int, error: type[Exception]
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        denial = Unauthenticated("the token is unknown", detail=ErrorDetail(cluster=cluster_id))
+        with patch.object(Steps, "form", side_effect=denial), pytest.raises(error, match="use the emergency token"):
+            await restore_as(cluster, cluster.nodes, backup_in("on", tmp_path), {"token": ROOT})
 
     run(scenario, size=1)
 
