@@ -84,7 +84,7 @@ class ClusterNode:
         }
         self.roster = roster_of(config, Announcement(founders[name], FormationStage.STARTED, tuple(founders.values())))
         serving = self._serving() if is_formed else None
-        self.access: Any = Fake(rejection=None)
+        self.access: Any = Fake(rejection=None, awaits_restore=False)
         self.status = NodeStatus(
             config,
             peers,

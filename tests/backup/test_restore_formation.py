@@ -237,6 +237,8 @@ def test_neither_init_nor_a_split_opens_a_cluster_that_waits_for_a_restore(tmp_p
             await client.init_cluster()
         with pytest.raises(NodeNotReady, match="formed for a restore"):
             await client.put("key", "value")
+        for host in hosts:  # `ostraka health` then reports an unfinished restore.
+            assert {each.restoring for each in (await client.status(host.address)).replicas} == {"", "a backup"}
 
         await cluster.until(lambda: all(2 in host.up.replicas.groups for host in hosts), 60.0)
         interruption = RestoreIncomplete("the test has interrupted the restore")

@@ -99,7 +99,9 @@ class MeteredNode(HostedNode):
 
         # One token never expires, one has expired, and two expire in the distant future.
         user = User(name="shop", tokens=[Token(expires_unix_ms=unix_ms) for unix_ms in (0, 1, 2**43, 2**44)])
-        self.access: Any = SimpleNamespace(policy=Policy(users={"shop": user}), rejection=None, listeners=[])
+        self.access: Any = SimpleNamespace(
+            policy=Policy(users={"shop": user}), rejection=None, awaits_restore=False, listeners=[]
+        )
         self.audit = AuditLog(clock)
         self.status = NodeStatus(
             CONFIG,
