@@ -130,6 +130,14 @@ def test_the_setup_job_receives_the_preferred_zones() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("value", "is_formed"), [(True, True), (False, False), (None, True)])
+def test_the_setup_job_forms_the_cluster_unless_that_is_turned_off(value: bool | None, is_formed: bool) -> None:
+    containers = (each["spec"]["containers"][0] for each in pod_templates(render(setup={"init": value})))
+    (plan,) = next(each["args"] for each in containers if each["name"] == "setup")
+    assert json.loads(plan)["init"] is is_formed
+
+
+@pytest.mark.long
 def test_a_new_version_changes_no_immutable_field(tmp_path: Path) -> None:
     package = [tool("helm"), "package", CHART, "--version=9.0.0", "--app-version=9.0.0", f"--destination={tmp_path}"]
     subprocess.run(package, check=True, capture_output=True)

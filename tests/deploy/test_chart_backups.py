@@ -97,9 +97,7 @@ def test_a_backup_counts_once_it_is_uploaded_and_restores_a_lost_cluster(image: 
 
         shutil.rmtree(tmp_path / "claims")
         node, restoring = pods.container(pod, host), pods.backup_container(shell["template"], host)
-        with serving([Node(node, pods.command(), node, READY)], node, FORM):
-            node.output("ostraka", "del", "greeting")  # Only an empty cluster can be restored.
-            (download,) = documented("Restore in Kubernetes", "sh")
-            restoring.output("sh", "-euc", re.sub(r"ostraka-[-\w]+\.db", new, download))
-            restoring.output("ostraka", "restore", "/backups/restore.db")
+        (download,) = documented("Restore in Kubernetes", "sh")
+        restore = re.sub(r"ostraka-[-\w]+\.db", new, download) + "\nostraka restore --timeout 60 /backups/restore.db"
+        with serving([Node(node, pods.command(), node, READY)], restoring, restore):
             assert node.output("ostraka", "get", "saved") == "in S3\n"

@@ -10,6 +10,7 @@ from random import Random
 from ostraka import checking
 from ostraka._cli.formats.reader import read_records
 from ostraka._cli.formats.records import BadFile, BadRecord, encode_record
+from ostraka._cli.output.node_directories import NodeDirectories
 from ostraka._cli.verify.checks import check_saved
 from ostraka._cli.verify.history import Change, Circumstances, LockCall, Round, dump
 from ostraka._protocol.position import Position
@@ -111,6 +112,7 @@ def decoders(directory: Path) -> list[Decoder]:
             [node_toml(nodes[0], nodes, "c").encode(), b"a = 1979-05-27T07:32:00Z\nb.c = [1, 0x7f, 1_0, inf]\n"],
             (ConfigError,), share=2,
         ),
+        _node_directory(directory / "certs"),
         Decoder(
             "position as text", ("ostraka._protocol.position:Position.parse",), _position, _POSITIONS, (ValueError,)
         ),
@@ -149,6 +151,16 @@ def _in_file(file: Path, read: Callable[[Path], object]) -> Callable[[bytes], No
         read(file)
 
     return decode
+
+
+def _node_directory(certs: Path) -> Decoder:
+    """Return the decoder of a `node.toml` from `ostraka certs`, which an operator may have edited."""
+    certs.mkdir()
+    NodeDirectories(certs, "shop").write({"n1": ["db1"]})
+    file = certs / "n1" / "node.toml"
+    sites = ("ostraka._cli.output.node_directories:NodeDirectories.__init__",)
+    read = _in_file(file, lambda _: NodeDirectories(certs, None))
+    return Decoder("configuration from certs", sites, read, [file.read_bytes()], (ValueError,), share=1)
 
 
 def _logged() -> bytes:

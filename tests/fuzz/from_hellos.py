@@ -33,7 +33,10 @@ def decoders() -> list[Decoder]:
     saved.roster.adopt(DIRECTORY)
     saved.handshake.close()
     return [
-        Decoder("hello while forming", (), _while_forming, invitations, _ERRORS, Hello, share=4),
+        Decoder(
+            "hello while forming", ("peers.admission.hellos:_announcement",), _while_forming,
+            invitations, _ERRORS, Hello, share=4,
+        ),
         Decoder("hello at a member", (), lambda data: _receive(founder(), data), samples, _ERRORS, Hello, share=4),
         Decoder("hello at a pending node", (), lambda data: _receive(joiner(), data), samples, _ERRORS, Hello, share=4),
         Decoder(

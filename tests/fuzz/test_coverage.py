@@ -33,6 +33,7 @@ OWN_BYTES = {
     "ostraka._transport.relay:_read",
     "access.editor:PolicyEditor._load_or_recover",
     "access.source:PolicySource.load",
+    "access.source:PolicySource.open",
     "api.etcd.large.parts:Parted.elements",
     "api.etcd.large.parts:whole",
     "api.v1.exchange_service:_ExchangeStream._withhold_denied_polls",
