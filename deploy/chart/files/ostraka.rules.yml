@@ -88,16 +88,18 @@ groups:
           runbook: "docs/operate/runbook.md#ostrakanodenotready"
 
       # The first part covers running nodes of which none has a replica, as after the loss of all data. The second part covers a restore.
+      # The third part covers nodes that all lack a valid access policy, as at the beginning of a restore.
       - alert: OstrakaNotServing
         expr: >-
           count by (job) (ostraka_ready) unless on (job) ostraka_group_leader
           or max by (job) (ostraka_group_restoring * ostraka_group_leader) == 1
+          or min by (job) (ostraka_access_stale) == 1
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "The nodes of {{ $labels.job }} are running, but have no data to serve"
-          description: "The nodes have started without their data, or a restore has not finished. Check their volumes, and do not run `ostraka init` if they have had data."
+          summary: "The nodes of {{ $labels.job }} are running, but reject requests"
+          description: "The nodes have started without their data, a restore has not finished, or no node can confirm the access policy. Check their volumes, and do not run `ostraka init` if they have had data."
           runbook: "docs/operate/runbook.md#ostrakanotserving"
 
       # The first part counts the voters of each group. The second part covers nodes that have not opened their replicas yet.

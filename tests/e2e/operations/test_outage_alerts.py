@@ -16,6 +16,7 @@ from ostraka.errors import ConnectionLost, OstrakaError, RestoreIncomplete
 from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
+from ostraka_server.wire.policy_pb2 import Charter
 from tests.e2e import commands
 from tests.e2e.harness import tool
 from tests.e2e.tools.prometheus import OFFERED
@@ -103,6 +104,13 @@ async def empty_and_restore_interrupted(cluster: Cluster, hosts: list[Host], dir
         await restore(operator, backup, wall=cluster.nodes[0].wall)
 
 
+async def only_formed_for_restore(cluster: Cluster, hosts: list[Host], directory: Path) -> None:
+    await empty(cluster, hosts, directory)
+    await cluster.sleep(SETTLE_S)
+    host = cluster.nodes[0]
+    await host.process.start(host.up.node.founding.init(SETTLE_S, Charter(awaits_restore=True).SerializeToString))
+
+
 OUTAGES: list[tuple[Fault, int, int]] = [
     *(
         (fault, struck, 3)
@@ -112,6 +120,7 @@ OUTAGES: list[tuple[Fault, int, int]] = [
     *((fault, 1, 1) for fault in (down, empty, disk_full, disk_hung, verifying, restore_interrupted)),
     (verifying, 3, 3),
     (restore_interrupted, 3, 3),
+    (only_formed_for_restore, 3, 3),
     (empty_and_restore_interrupted, 3, 3),
 ]
 """Each fault, the number of nodes that it strikes, and the size of the cluster."""
