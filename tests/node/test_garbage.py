@@ -11,7 +11,7 @@ from ostraka_server.node.garbage import (
     HEAP_CHECK_COLLECTIONS,
     IDLE_INTERVAL_S,
     STREAM_BLOCKS,
-    StreamAging,
+    GarbageCollector,
 )
 from tests.rigs.clocks import VirtualClock, virtual_time
 
@@ -35,7 +35,7 @@ class Process:
         monkeypatch.setattr(garbage, "gc", SimpleNamespace(collect=self._collect))
         monkeypatch.setattr(garbage, "sys", heap)
         monkeypatch.setattr(garbage, "thread_cpu_seconds", cpu_seconds)
-        self.collector = StreamAging(clock, lambda: self.streams)
+        self.collector = GarbageCollector(clock, lambda: self.streams)
 
     def _collect(self, generation: int = ALL) -> None:
         self.collected.append(generation)

@@ -40,7 +40,7 @@ def take_over_collections() -> None:
     gc.set_threshold(100_000, 50, _NEVER)
 
 
-class StreamAging:
+class GarbageCollector:
     """Runs the collections of a node on its event loop."""
 
     def __init__(self, clock: Clock, open_streams: Callable[[], int]) -> None:
