@@ -46,8 +46,7 @@ def test_watchers_and_readers_see_a_cross_shard_delete_whole() -> None:
             while 0 not in counts:
                 counts.add(await client.count(KEYS[0], KEYS[30]))
             assert (await deletion).deleted == 60 and counts <= {0, 30}
-            revisions = [await watch.poll_revision(5), await watch.poll_revision(5)]
-            assert sorted([event.prev.value for event in each] for each in revisions) == [KEYS[:30], KEYS[30:]]
+            assert [event.prev.value for event in await watch.poll_revision(5)] == KEYS
             await client.put("other", "value")
             assert (await unrelated.poll(5)).value == b"value"
 
