@@ -11,4 +11,4 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 def test_verify_passes_while_other_clients_stall_flood_and_overwrite(tmp_path):
     figures = asyncio.run(verifies_despite_competitors(tmp_path, seconds=20, paced=True))
-    assert [each["result"] for each in figures["guarantees"]] == ["passed"] * 6
+    assert [each["result"] for each in figures["guarantees"]] == ["passed"] * 7
