@@ -113,7 +113,7 @@ def _simulated(checkout: Path) -> dict[str, float]:
 
 
 def main() -> None:
-    parser = comparison.parser("watch_costs", __doc__, rounds=3, seconds=2.0)
+    parser = comparison.parser("watch_costs", __doc__, rounds=3, seconds=1.5)
     parser.add_argument("other", type=Path, help="the other checkout")
     parser.add_argument("--only", default="", metavar="TEXT", help='the cases whose name has TEXT, or "simulated"')
     options = parser.parse_args()
