@@ -32,8 +32,8 @@ async def form_again(cluster: Cluster) -> int:
     return formed.header.cluster
 
 
-async def expect_no_contact(client: SimulatedClient) -> None:
-    with pytest.raises(ConnectionLost, match="belongs to another cluster"):
+async def expect_no_contact(client: SimulatedClient, remedy: str = "follow_new_cluster") -> None:
+    with pytest.raises(ConnectionLost, match=f"belongs to another cluster.*{remedy}"):
         await client.put("payments/17", "made", if_absent=True, timeout=15)
 
 
@@ -54,7 +54,7 @@ def test_a_client_follows_a_restore_of_its_cluster_once_it_has_finished(tmp_path
             await expect_no_contact(client)
             with before_each_step(fail_before_finish), pytest.raises(RestoreIncomplete):
                 await restore_into(cluster, file)
-            await expect_no_contact(client)
+            await expect_no_contact(client, remedy="when `ostraka restore` has finished")
 
             await restore_into(cluster, file)
             assert (await client.get(KEY, timeout=15)).value == VALUE

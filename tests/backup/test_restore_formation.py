@@ -147,7 +147,7 @@ def test_the_cluster_gets_the_mode_and_the_credentials_of_the_backup(tmp_path: P
         hosts = founders(cluster, "a", access=Access(admin_token_file=token_file))
         for is_repeated in (False, True):
             restored = await restore_as(cluster, hosts, path, {"token": EMERGENCY})
-            assert (restored.resumed, restored.shards) == (is_repeated, 2)
+            assert (restored.resumed, restored.founders) == (is_repeated, () if is_repeated else ("a",))
             assert restored.credentials == (Credentials() if mode == "no policy" else Credentials(2, 1, 0))
 
         assert hosts[0].up.node.access.policy.mode == (MODES[mode] or ACCESS_OFF)
@@ -168,7 +168,7 @@ def test_a_damaged_file_or_unsuitable_credentials_form_nothing(tmp_path: Path) -
     async def scenario(cluster: Cluster) -> None:
         hosts = founders(cluster)
         for client in ({}, {"token": SHOP}, {"token": EXPIRED}, {"certificate": ["eve"]}):
-            with pytest.raises(RestoreRejected, match="lock you out: use the emergency token"):
+            with pytest.raises(RestoreRejected, match=r"lock you out.*: use the emergency token"):
                 await restore_as(cluster, hosts, path, client)
         with pytest.raises(BackupDamaged):
             await restore_as(cluster, hosts, damaged, {"token": ROOT})
@@ -305,7 +305,7 @@ def test_rejected_credentials_lead_to_the_emergency_token(
 @pytest.mark.parametrize(
     ("before", "after", "author", "advice"),
     [
-        ("no policy", "on", {"token_hash": tokens.hash_of(SHOP)}, "or the token of an admin in the backup"),
+        ("no policy", "on", {"token_hash": tokens.hash_of(SHOP)}, "not accept your token.*or the token of an admin"),
         ("on", "on", {"token_hash": b"of init"}, "both in the backup and in this cluster"),
         ("no policy", "on", {"token_hash": b"of init", "needs_token": True}, "admin_token_file$"),
         ("no policy", "off", {"token_hash": b"of init", "needs_token": True}, "admin_token_file$"),

@@ -36,11 +36,14 @@ The cluster id cannot be checked behind such a proxy. Nodes never return these c
 class OtherCluster(TransportError):
     """The node at an address belongs to another cluster."""
 
-    def __init__(self, found: int, expected: int) -> None:
-        why = (
-            f"the node belongs to another cluster ({found:016x} instead of {expected:016x}); bring the client's "
-            "cluster back or restore it, or pass follow_new_cluster=True"
+    def __init__(self, found: int, expected: int, *, is_restoring: bool = False) -> None:
+        remedy = (
+            "the client switches to it when `ostraka restore` has finished: wait, or run that command again if it was "
+            "interrupted"
+            if is_restoring
+            else "bring the client's cluster back or restore it, or pass follow_new_cluster=True"
         )
+        why = f"the node belongs to another cluster ({found:016x} instead of {expected:016x}); {remedy}"
         super().__init__(to_wire(Status.UNAVAILABLE, why))
         self.cluster = found
 
@@ -57,6 +60,8 @@ class OneCluster:
         """The expected cluster id. While it is 0, the first id that a node reports is adopted."""
         self._origin = 0
         """The first cluster in the series of restores that has led to the expected one, or 0 if none is known."""
+        self._restoring = 0
+        """The latest cluster that was found to be an unfinished restore of the expected one, or 0."""
 
     async def open(self, address: str) -> Stream:
         stream = await self._transport.open(address)
@@ -77,13 +82,13 @@ class OneCluster:
         except TransportError as failed:
             # The denial of another cluster says nothing about the client's credentials.
             if self.cluster and failed.error.detail.cluster not in (0, self.cluster):
-                raise OtherCluster(failed.error.detail.cluster, self.cluster) from None
+                raise self._other(failed.error.detail.cluster) from None
             raise
 
         found = _cluster_of(response)
         self.cluster = self.cluster or found
         if found not in (0, self.cluster):
-            raise OtherCluster(found, self.cluster)
+            raise self._other(found)
         if method == SHARDS.path:
             self._origin = _origin_of(response) or self._origin
         return response
@@ -114,14 +119,21 @@ class OneCluster:
         if cluster in self._former:  # It lacks the writes that the client has made since it has left.
             return False
         members = await MEMBERS.call(self._transport, address, MembersRequest(with_origin=True), timeout)
-        if members.header.cluster != cluster or not members.restored_from:
+        if members.header.cluster != cluster:
             return False
 
         known = {self.cluster, self._origin, *self._former} - {0}
         if members.restored_from in known:
             return True
         shards = await SHARDS.call(self._transport, address, ShardsRequest(), timeout)
-        return shards.header.cluster == cluster and shards.origin in known
+        if shards.header.cluster != cluster or shards.origin not in known:
+            return False
+        if not members.restored_from:
+            self._restoring = cluster
+        return members.restored_from != 0
+
+    def _other(self, found: int) -> OtherCluster:
+        return OtherCluster(found, self.cluster, is_restoring=found == self._restoring)
 
     async def _identify(self, address: str) -> bool:
         """Verify that the node at `address` belongs to the expected cluster. Return False if a proxy prevents that.

@@ -87,7 +87,8 @@ def check_restorer(author: ChangeAuthor, before: Policy, after: Policy, now_ms: 
         alternative = ""
     else:
         alternative = ", or the client certificate or the token of an admin in the backup"
+    cause = " (they do not accept your token, which overrides a certificate)" if author.token_hash else ""
     raise rejected(
-        "the backup's users and roles take effect before its data is restored, and would lock you out: use the "
+        f"the backup's users and roles take effect before its data is restored, and would lock you out{cause}: use the "
         f"emergency token in the nodes' access.admin_token_file{alternative}"
     )

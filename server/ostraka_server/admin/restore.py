@@ -44,7 +44,7 @@ async def form(rpc: AdminRpc[pb.FormForRestoreRequest]) -> pb.FormForRestoreResp
         return pb.FormForRestoreResponse()
 
     await _check_backup(rpc)
-    await _found(rpc, deadline)
+    founders = await _found(rpc, deadline)
     if not source.awaits_restore:  # The node was only starting, or a concurrent request was faster.
         return pb.FormForRestoreResponse()
 
@@ -53,7 +53,7 @@ async def form(rpc: AdminRpc[pb.FormForRestoreRequest]) -> pb.FormForRestoreResp
     settings = [setting for setting in rpc.request.settings if setting.key != PREFIX_KEY]
     request = pb.RestoreSettingsRequest(run=source.cluster, settings=settings)
     await rpc.call(WRITE_SETTINGS.path, request, _left_s(rpc, deadline))
-    return pb.FormForRestoreResponse(changed=True)
+    return pb.FormForRestoreResponse(founders=founders)
 
 
 async def _check_backup(rpc: AdminRpc[pb.FormForRestoreRequest]) -> None:
@@ -67,11 +67,11 @@ async def _check_backup(rpc: AdminRpc[pb.FormForRestoreRequest]) -> None:
     restoring.check_restorer(current_author(), Policy(), policy, now_ms)
 
 
-async def _found(rpc: AdminRpc[pb.FormForRestoreRequest], deadline: float) -> None:
-    """Form the cluster unless it exists, and wait until this node runs its replicas."""
+async def _found(rpc: AdminRpc[pb.FormForRestoreRequest], deadline: float) -> list[str]:
+    """Form the cluster unless it exists, wait until this node runs its replicas, and return the founders."""
     node = rpc.node
     try:
-        await node.founding.init(_left_s(rpc, deadline), Charter(awaits_restore=True).SerializeToString)
+        response = await node.founding.init(_left_s(rpc, deadline), Charter(awaits_restore=True).SerializeToString)
     except RequestFailed as failed:
         error = failed.reply.error
         if error.detail.reason != CHANGE_REJECTED:
@@ -81,6 +81,7 @@ async def _found(rpc: AdminRpc[pb.FormForRestoreRequest], deadline: float) -> No
 
     await until(node.clock, lambda: node.running() is not None, deadline, poll_s=POLL_S)
     rpc.check_running()
+    return list(response.founders)
 
 
 async def _close_shards(rpc: AdminRpc[pb.FormForRestoreRequest], deadline: float) -> None:

@@ -55,6 +55,7 @@ def test_options_and_standard_input(
         "revision": 900,
         "resumed": False,
         "credentials": {"tokens": 0, "certificates": 0, "passwords": 0},
+        "founders": [],
     }
     assert restore.call_args.kwargs.items() >= {"min_revision": 77, "allow_stale": True, "split": False}.items()
 
@@ -65,6 +66,11 @@ def test_restored_credentials_are_reported_with_their_time(ostraka: Runner, rest
     outcome = ostraka("restore", file, "--cut", "1")
     assert outcome.code == 0 and b"revoke them again" in outcome.err
     assert b"3 credentials from 2026-03-01T12:00:00.000Z (2 tokens, 1 password)" in outcome.err
+
+
+def test_the_nodes_of_a_new_cluster_are_listed(ostraka: Runner, restore: AsyncMock, file: str) -> None:
+    restore.side_effect = lambda client, backup, cut, **_: library.Restored(cut, 2, 900, False, founders=("n1", "n2"))
+    assert b"the nodes n1, n2. Admit any others with `ostraka node add`" in ostraka("restore", file).err
 
 
 def test_new_boundaries(ostraka: Runner, restore: AsyncMock, file: str) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from ostraka._cli.backup_input import backup_argument, cut_options, opened_backup, selected_cut
-from ostraka._cli.output.console import warn
+from ostraka._cli.output.console import note, warn
 from ostraka._cli.output.phrases import counted
 from ostraka._cli.output.progress import progress
 from ostraka._cli.session import Session, pass_session
@@ -115,9 +115,15 @@ def restore(
         "revision": restored.revision,
         "resumed": restored.resumed,
         "credentials": restored.credentials._asdict(),
+        "founders": list(restored.founders),
     }
     contents = f"{counted(selected.keys, 'key')} and {counted(selected.leases, 'lease')}"
     session.print(document, f"Restored {contents} from cut {selected.number} into {counted(restored.shards, 'shard')}.")
+    if restored.founders:
+        note(
+            f"The new cluster has the nodes {', '.join(restored.founders)}. Admit any others with `ostraka node add`, "
+            "and create the cluster's first backup."
+        )
     if any(restored.credentials):
         warn(_describe_credentials(restored.credentials, selected.time_ms))
 
