@@ -36,22 +36,25 @@ class Authority:
 
     @classmethod
     def load_or_create(cls, crt: Path, key: Path, name: str) -> Authority:
-        """Load the CA from `crt` and `key`. If neither file exists, create a CA and write it to them.
+        """Load the CA from `crt` and `key`, and create the files that are missing.
 
+        A missing certificate, as after an interrupted run, is made from the key, so that all it has signed stays valid.
         Raises OSError if a file cannot be read or written, and ValueError if the files do not contain a usable CA.
         """
-        if not presence.exists(crt) and not presence.exists(key):
-            created = cls._create(name)
-            _write_pair(crt, key, created.certificate, created.key)
-            return created
+        if not presence.exists(key):
+            if presence.exists(crt):
+                raise ValueError(
+                    f"{key} is missing, so the CA in {crt} cannot sign; restore it or use another directory"
+                )
+            _write_key(key, ec.generate_private_key(ec.SECP256R1()))
         try:
             private = load_pem_private_key(key.read_bytes(), None)
-            certificate = x509.load_pem_x509_certificate(crt.read_bytes())
+            certificate = x509.load_pem_x509_certificate(crt.read_bytes()) if presence.exists(crt) else None
         except (ValueError, TypeError) as error:
             raise ValueError(
                 f"{crt} and {key} are not a CA created by `ostraka certs` ({error}); use another directory"
             ) from error
-        if private.public_key() != certificate.public_key():
+        if certificate is not None and private.public_key() != certificate.public_key():
             raise ValueError(
                 f"{key} does not match the certificate {crt}; restore the matching key or use another directory"
             )
@@ -65,16 +68,11 @@ class Authority:
                 f"the CA in {crt} has a key type that gRPC does not support (ECDSA {private.curve.name}); use another "
                 "directory"
             )
-        return cls(certificate, private)
 
-    @classmethod
-    def _create(cls, name: str) -> Authority:
-        key = ec.generate_private_key(ec.SECP256R1())
-        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        builder = _builder(subject, subject, key, CA_DAYS, datetime.max.replace(tzinfo=UTC))
-        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        builder = builder.add_extension(_usage(is_ca=True), critical=True)
-        return cls(builder.sign(key, hashes.SHA256()), key)
+        if certificate is None:
+            certificate = _self_signed(name, private)
+            _write_certificate(crt, certificate)
+        return cls(certificate, private)
 
     def has_issued(self, crt: Path) -> bool:
         """Return whether a file has a certificate from this CA."""
@@ -86,9 +84,15 @@ class Authority:
 
     def check_issued(self, crt: Path, key: Path) -> None:
         """Raise ValueError if the certificate `crt` and its `key` exist but were not issued by this CA."""
-        if (presence.exists(crt) or presence.exists(key)) and not self.has_issued(crt):
+        if presence.exists(crt):
+            if not self.has_issued(crt):
+                raise ValueError(
+                    f"{crt} and {key} were not issued by the CA in this directory that signs such certificates; choose "
+                    "another name, because a node and a client cannot share one, or move the files if they are unused"
+                )
+        elif presence.exists(key):
             raise ValueError(
-                f"{crt} and {key} were not issued by the CA in this directory; move them or choose another name"
+                f"{key} has no certificate, so it may be another program's; move it or choose another name"
             )
 
     def sign(self, crt: Path, key_file: Path, name: str, hosts: Sequence[str], days: float) -> datetime:
@@ -115,8 +119,19 @@ class Authority:
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
 
         certificate = builder.sign(self.key, hashes.SHA256())
-        _write_pair(crt, key_file, certificate, key)
+        # The certificate comes first, because it shows a later run that the files of an interrupted one are its own.
+        # Running nodes keep using the old pair until both new files are in place.
+        _write_certificate(crt, certificate)
+        _write_key(key_file, key)
         return certificate.not_valid_after_utc
+
+
+def _self_signed(name: str, key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    builder = _builder(subject, subject, key, CA_DAYS, datetime.max.replace(tzinfo=UTC))
+    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+    builder = builder.add_extension(_usage(is_ca=True), critical=True)
+    return builder.sign(key, hashes.SHA256())
 
 
 def _builder(
@@ -157,12 +172,11 @@ def _general_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _write_pair(crt: Path, key_file: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
-    """Write a certificate and its private key, replacing each file atomically.
-
-    Running nodes keep using the old pair until both new files are in place.
-    """
-    with replacing(key_file, mode=0o600) as out:
+def _write_key(file: Path, key: ec.EllipticCurvePrivateKey) -> None:
+    with replacing(file, mode=0o600) as out:
         out.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-    with replacing(crt, mode=0o644) as out:
+
+
+def _write_certificate(file: Path, certificate: x509.Certificate) -> None:
+    with replacing(file, mode=0o644) as out:
         out.write(certificate.public_bytes(Encoding.PEM))

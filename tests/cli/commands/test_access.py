@@ -82,6 +82,8 @@ def test_one_command_gives_an_application_its_access(command, tmp_path):
     assert not (tmp_path / "twin.token").exists()
     assert "needs a key, a range or a prefix" in command("user add reader --permissions read", 2)[1]
 
+    assert "does not end in a separator" in command("user add typo --prefix shop")[1]
+
     command("user add ada --permissions admin --output ada.token")
     command("--token-file ada.token access on")
     try:

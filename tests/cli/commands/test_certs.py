@@ -2,12 +2,18 @@
 
 import json
 import stat
+from contextlib import AbstractContextManager
+from itertools import count
 from pathlib import Path
+from typing import BinaryIO
 
 import pytest
 from cryptography import x509
 
+from ostraka._cli import certificate_authority
+from ostraka._cli.output import node_directories
 from ostraka._transport.tls import Tls, client_contexts
+from ostraka._util.atomic_file import replacing
 from ostraka_server.config import Config
 from tests.certificates import create_certs
 from tests.cli.fakes import Runner
@@ -137,6 +143,7 @@ def test_each_node_gets_all_its_files_and_no_key_of_a_ca(ostraka: Runner, tmp_pa
     hosts = "n1=*.example,db1", "n2=db1", "n3=2001:db8::3", "n4", "n5=localhost"
     made = ostraka("certs", str(tmp_path), "--cluster", "shop", *(f"--node={each}" for each in hosts))
     assert made.err.count(b"Created a new CA") == 2
+    assert b"Node n2 shares its host with n1" in made.err
 
     expected = {"n1": "db1:7401", "n2": "db1:7402", "n3": "[2001:db8::3]:7401", "n4": "n4:7401", "n5": "localhost:7401"}
     for node in expected:
@@ -157,7 +164,8 @@ def test_each_node_gets_all_its_files_and_no_key_of_a_ca(ostraka: Runner, tmp_pa
 def test_a_rerun_replaces_neither_the_token_nor_an_edited_configuration(ostraka: Runner, tmp_path: Path) -> None:
     ostraka("certs", str(tmp_path), "--cluster", "shop", "--node", "n1=db1", "--node", "n2=db2")
     edited = tmp_path / "n1" / "node.toml"
-    edited.write_text(edited.read_text().replace("[tls]", 'zone = "a"\n[tls]'))
+    edited.write_text(edited.read_text() + 'zone = "a"\n')
+    assert configuration(tmp_path, "n1").zone == "a"
     kept = {file: file.read_bytes() for file in (edited, tmp_path / "n1/admin.token", tmp_path / "n1/ca.crt")}
 
     again = ostraka("certs", str(tmp_path), "--node", "n1=db1", "--node", "n3=db3")
@@ -176,3 +184,30 @@ def test_a_rerun_replaces_neither_the_token_nor_an_edited_configuration(ostraka:
 def test_nodes_that_the_configuration_omits_are_named(ostraka: Runner, tmp_path: Path) -> None:
     create_certs(tmp_path, "n1", "n2", clients=("shop",))
     assert b"The nodes n1, n2 have no directory" in ostraka("certs", str(tmp_path), "--node", "n3").err
+
+
+@pytest.mark.deep
+def test_a_run_that_was_interrupted_at_any_file_can_be_repeated(ostraka: Runner, tmp_path: Path, monkeypatch) -> None:
+    writes_left = 0
+
+    def interrupted(file: Path, mode: int) -> AbstractContextManager[BinaryIO]:
+        nonlocal writes_left
+        writes_left -= 1
+        if writes_left == -1:
+            raise OSError("interrupted")
+        return replacing(file, mode)
+
+    for module in certificate_authority, node_directories:
+        monkeypatch.setattr(module, "replacing", interrupted)
+    for writes in count():
+        writes_left = writes
+        certs = tmp_path / str(writes)
+        command = "certs", str(certs), "--node", "n1=db1", "--client", "shop"
+        if ostraka(*command).code == 0:
+            break
+        assert ostraka(*command).code == 0
+        assert configuration(certs, "n1").node == "n1"
+        for name, ca in ("n1/n1", "n1/ca"), ("shop", "n1/client-ca"):
+            certificate(certs / f"{name}.crt").verify_directly_issued_by(certificate(certs / f"{ca}.crt"))
+            assert client_contexts(Tls(certs / f"{ca}.crt", certs / f"{name}.crt", certs / f"{name}.key"))
+    assert writes > 10

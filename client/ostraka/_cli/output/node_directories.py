@@ -27,7 +27,7 @@ _HTTP_PORT: Final = 9401
 _HEADER: Final = "# `ostraka certs` updates this file until you edit it. Checksum: {checksum}\n"
 
 _NODE: Final = """\
-# `ostraka docs configuration` describes all settings.
+# `ostraka docs configuration` describes all settings. Append them with their full names, as below.
 cluster = "{cluster}"
 node = "{name}"
 data_dir = "{data_dir}"
@@ -37,23 +37,17 @@ listen_replica = "{listen}:{replica_port}"
 advertise_replica = "{host}:{replica_port}"
 listen_http = "{listen}:{http_port}"
 advertise_http = "{host}:{http_port}"
-
-[tls]
-ca = "/etc/ostraka/ca.crt"
-cert = "/etc/ostraka/{name}.crt"
-key = "/etc/ostraka/{name}.key"
-client_ca = "/etc/ostraka/client-ca.crt"
-
-[access]
-admin_token_file = "/etc/ostraka/admin.token"
+tls.ca = "/etc/ostraka/ca.crt"
+tls.cert = "/etc/ostraka/{name}.crt"
+tls.key = "/etc/ostraka/{name}.key"
+tls.client_ca = "/etc/ostraka/client-ca.crt"
+access.admin_token_file = "/etc/ostraka/admin.token"
+members = [
+{members}]
 """
+"""The file has no table headers, so that any setting can be appended to it."""
 
-_MEMBER: Final = """
-[[members]]
-node = "{name}"
-replica_address = "{replica}"
-client_address = "{client}"
-"""
+_MEMBER: Final = '  {{ node = "{name}", replica_address = "{replica}", client_address = "{client}" }},\n'
 
 
 class _Member(NamedTuple):
@@ -91,7 +85,7 @@ class NodeDirectories:
             try:
                 settings = tomllib.loads(text)
                 found = settings["cluster"]
-                self._members[name] = _Member(settings["advertise_client"], settings["advertise_replica"])
+                self._members[name] = _Member(str(settings["advertise_client"]), str(settings["advertise_replica"]))
             except (tomllib.TOMLDecodeError, KeyError) as error:
                 raise ValueError(
                     f"{file} must be valid TOML with cluster, advertise_client and advertise_replica ({error}); "
@@ -110,6 +104,13 @@ class NodeDirectories:
     def names(self) -> list[str]:
         """The nodes that have a directory."""
         return list(self._members)
+
+    def sharing_host(self, name: str) -> list[str]:
+        """Return the nodes on the same host, if they have made this node use other ports than the default ones."""
+        own = self._members[name]
+        if name in self.edited or not own.offset:
+            return []
+        return [node for node, other in self._members.items() if node != name and other.host == own.host]
 
     def write(self, nodes: Mapping[str, Sequence[str]]) -> None:
         """Add or renew the nodes with these hosts, whose certificates must exist, and update the others."""
@@ -142,7 +143,9 @@ class NodeDirectories:
 
     def _configuration(self, name: str) -> str:
         own = self._members[name]
-        text = _NODE.format(
+        members = sorted(self._members.items())
+        return _NODE.format(
+            members="".join(_MEMBER.format(name=node, **member._asdict()) for node, member in members),
             cluster=self.cluster,
             name=name,
             data_dir=f"/var/lib/ostraka-{name}" if own.offset else "/var/lib/ostraka",
@@ -152,8 +155,6 @@ class NodeDirectories:
             replica_port=_REPLICA_PORT + own.offset,
             http_port=_HTTP_PORT + own.offset,
         )
-        members = sorted(self._members.items())
-        return text + "".join(_MEMBER.format(name=node, **member._asdict()) for node, member in members)
 
 
 def _listen_host(host: str) -> str:

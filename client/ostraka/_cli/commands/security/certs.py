@@ -49,8 +49,8 @@ _NODE_CA = _Ca("ca", "Ostraka nodes")
 _CLIENT_CA = _Ca("client-ca", "Ostraka clients")
 
 _ADVICE_ON_NEW_CAS = {
-    "ca.crt": "To add a node to an existing cluster, use the directory that has that cluster's ca.key instead.",
-    "client-ca.crt": "For a client of an existing cluster, use the directory that has its client-ca.key instead.",
+    _NODE_CA: "To add a node to an existing cluster, use the directory that has that cluster's ca.key instead.",
+    _CLIENT_CA: "For a client of an existing cluster, use the directory that has its client-ca.key instead.",
 }
 
 
@@ -170,7 +170,7 @@ def certs(
     if not nodes and not clients:
         raise click.UsageError("specify at least one --node or --client to create a certificate for")
 
-    missing_cas = [file for file in _ADVICE_ON_NEW_CAS if not presence.exists(directory / file)]
+    missing_cas = [ca for ca in _ADVICE_ON_NEW_CAS if not presence.exists(directory / f"{ca.stem}.key")]
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         servers = NodeDirectories(directory, cluster) if nodes else None
@@ -182,9 +182,9 @@ def certs(
     except ValueError as error:
         raise Failure(str(error), Exit.REFUSED) from error
 
-    for file in missing_cas:
-        if presence.exists(directory / file):
-            note(f"Created a new CA in {directory / file}. {_ADVICE_ON_NEW_CAS[file]}")
+    for ca in missing_cas:
+        if presence.exists(directory / f"{ca.stem}.key"):
+            note(f"Created a new CA in {directory / ca.stem}.crt. {_ADVICE_ON_NEW_CAS[ca]}")
     lines = [] if servers is None else _report(directory, servers, [node.name for node in nodes])
     rows = [(cert.file, cert.name, f"{cert.expires:%Y-%m-%d}") for cert in created]
     document = [{"cert": str(cert.file), "name": cert.name, "expires": cert.expires.isoformat()} for cert in created]
@@ -196,6 +196,13 @@ def _report(directory: Path, servers: NodeDirectories, named: Sequence[str]) -> 
     """Return the lines that say where the directories of the `named` nodes belong, and note what they may lack."""
     for name in servers.edited:
         note(f"Kept {directory / name / CONFIGURATION}, because it has been edited.")
+    for name in named:
+        if neighbors := ", ".join(servers.sharing_host(name)):
+            note(
+                f"Node {name} shares its host with {neighbors}, so it has other ports and another data_dir. "
+                f"If it replaces a node there, delete both nodes' directories in {directory}, and run this "
+                "command again."
+            )
 
     # Such a certificate is older than the directories, or its node has been removed.
     authority = _authority(directory, _NODE_CA)

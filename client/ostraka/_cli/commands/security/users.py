@@ -152,6 +152,8 @@ def add(
 
     if mistake := likely_mistake(keys, []):
         warn(mistake)
+    elif prefix and prefix[-1].isalnum():
+        warn(f"the prefix '{shown(prefix)}' does not end in a separator, so it also selects '{shown(prefix)}2/'")
     done = f"saved user '{shown(name)}'"
     if own_role is not None:
         done += f" with {'; '.join(grant_lines(own_role.grants))}"
