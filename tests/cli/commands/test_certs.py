@@ -62,6 +62,7 @@ def test_a_second_run_keeps_the_ca_and_renews_only_the_named_certificates(ostrak
     again = ostraka("certs", str(tmp_path), "--node", "n1", "--days", "7", "--json")
     changed = {file.name for file in tmp_path.glob("*.*") if before[file.name] != file.read_bytes()}
     assert changed == {"n1.crt", "n1.key"}
+    assert b"Did not renew the certificates of n2." in again.err
     (issued,) = json.loads(again.out)
     assert (
         issued["name"] == "n1" and issued["expires"] == certificate(tmp_path / "n1.crt").not_valid_after_utc.isoformat()

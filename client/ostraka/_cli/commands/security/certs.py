@@ -154,7 +154,7 @@ def certs(
     To add a node to a cluster, run the command with only that node, in the directory that has the cluster's ca.key. The
     other certificates do not change, and the running nodes accept the new one.
 
-    To renew certificates, run the command again with the same arguments before they expire. Nodes and clients reload
+    To renew certificates, run the command again with all nodes and clients before they expire. These reload
     the certificates without a restart once the new files are in place. The command never replaces a CA, the emergency
     token, or a node.toml that you have edited.
 
@@ -171,6 +171,7 @@ def certs(
         raise click.UsageError("specify at least one --node or --client to create a certificate for")
 
     missing_cas = [ca for ca in _ADVICE_ON_NEW_CAS if not presence.exists(directory / f"{ca.stem}.key")]
+    earlier = {crt.stem for crt in directory.glob("*.crt")} - {_NODE_CA.stem, _CLIENT_CA.stem}
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         servers = NodeDirectories(directory, cluster) if nodes else None
@@ -185,6 +186,9 @@ def certs(
     for ca in missing_cas:
         if presence.exists(directory / f"{ca.stem}.key"):
             note(f"Created a new CA in {directory / ca.stem}.crt. {_ADVICE_ON_NEW_CAS[ca]}")
+    named = {cert.name for cert in created}
+    if earlier & named and (omitted := ", ".join(sorted(earlier - named))):
+        note(f"Did not renew the certificates of {omitted}. To renew them, name them with --node or --client too.")
     lines = [] if servers is None else _report(directory, servers, [node.name for node in nodes])
     rows = [(cert.file, cert.name, f"{cert.expires:%Y-%m-%d}") for cert in created]
     document = [{"cert": str(cert.file), "name": cert.name, "expires": cert.expires.isoformat()} for cert in created]
