@@ -141,7 +141,7 @@ class Application:
         if node in cluster.names:
             return (
                 f"node {node} has a new data directory and is waiting to replace the former {node}: run `ostraka node "
-                f"replace {node}`, or restart the node with its former data directory"
+                f"replace {node}` with another node in --endpoints, or restart the node with its former data directory"
             )
         return (
             f"node {node} is waiting to be admitted: run `ostraka node add {node}` or `ostraka node replace OLD {node}`"
