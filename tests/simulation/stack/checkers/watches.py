@@ -129,7 +129,8 @@ class WatchChecker:
 
     def check_watch(self, watched: Watched) -> None:
         """Raise Violation if a watch breaks one of W1 to W6, or W9."""
-        origin, events = _origin(watched), [event for each in watched.deliveries for event in each.events]
+        origin = _origin(watched)
+        events = [event._replace(more=False) for each in watched.deliveries for event in each.events]
         initial = [event for event in events if event.initial]
         if initial != (events[: len(initial)] if watched.initial else []):
             raise _violation("W5", watched, f"initial events are misplaced: {events}")
