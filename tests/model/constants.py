@@ -103,6 +103,7 @@ UNITS = {
     "mvcc.overlay.ROW_OVERHEAD_BYTES",
     "mvcc.range_scan.ROW_ENCODING_BYTES",
     "mvcc.stamps._NEVER",
+    "mvcc.stamps._PLACES",
     "mvcc.range_scan._NO_BOUND",
     "mvcc.revision_times._RECORD_MS",
     "mvcc.revision_times._RUN",
