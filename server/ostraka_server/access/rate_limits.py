@@ -11,7 +11,7 @@ from ostraka_server.access.text import show
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.mixed_batches import has_renewal
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import BATCH, RANGE, TXN
+from ostraka_server.commands.table import BATCH, RANGE, SNAPSHOT, TXN
 
 BURST_S = 1.0
 """An idle user may use the allowance of this many seconds immediately."""
@@ -112,9 +112,14 @@ class UserUsage:
         self._limits = UserLimits()
         self.bulk = Allowance(user)
         self.upkeep = Allowance(user)
-        """The allowance for commands that keep or end leases and locks. All other commands are charged to `bulk`.
+        """The allowance for commands that keep or end leases and locks. Most other commands are charged to `bulk`.
 
         It is separate, so that a user's other traffic cannot make its leases expire.
+        """
+        self._ordering = Allowance(user)
+        """The allowance for the snapshots with which watches order their events. It has the limits of `upkeep`.
+
+        These requests all go to one node, where they would otherwise use up a low limit for the user's own requests.
         """
         self.has_rates = False
         """Whether the user has a limit on operations or on bytes per second."""
@@ -133,11 +138,14 @@ class UserUsage:
         self.counts_bytes = bool(bytes_per_s)
         self.bulk.operations.set(operations_per_s, now)
         self.bulk.bytes.set(bytes_per_s, now)
-        self.upkeep.operations.set(max(operations_per_s, UPKEEP_OPERATIONS_MIN) if operations_per_s else 0, now)
-        self.upkeep.bytes.set(max(bytes_per_s, UPKEEP_BYTES_MIN) if bytes_per_s else 0, now)
+        for allowance in (self.upkeep, self._ordering):
+            allowance.operations.set(max(operations_per_s, UPKEEP_OPERATIONS_MIN) if operations_per_s else 0, now)
+            allowance.bytes.set(max(bytes_per_s, UPKEEP_BYTES_MIN) if bytes_per_s else 0, now)
 
     def allowance_for(self, spec: CommandSpec[Any], request: Any) -> Allowance:
         """Return the allowance that a request is charged to."""
+        if spec is SNAPSHOT and request.includes:
+            return self._ordering
         return self.upkeep if Priority.UPKEEP in spec.priority(request) else self.bulk
 
     def admit(self, spec: CommandSpec[Any], request: Any, operations: int, size_bytes: int, now: float) -> Reply | None:
