@@ -6,9 +6,10 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
+from prometheus_client import CollectorRegistry
 
-from ostraka import Position
-from ostraka._protocol.feed import order, ordered
+from ostraka import Position, prometheus
+from ostraka._protocol.feed import feed, order, ordered
 from ostraka.errors import Compacted
 from ostraka.txn import Delete, Put, absent, exists
 from ostraka_server.api.v1.watch_service import _GatewaySource
@@ -173,7 +174,7 @@ def test_a_watch_behind_a_stuck_transaction_names_it_and_holds_few_events(start,
         await cluster.sleep(70 if is_committed else 0)  # This outlasts the timeouts of the requests.
         assert await watch.poll(0) is None
         assert [key for key in await transactions(unordered) if key != "a"] == later
-        obstacle = "an unfinished transaction that shard 1 coordinates, with keys in shard 2"
+        obstacle = "an unfinished transaction in shard 2 (coordinated by shard 1)"
         assert (watch.current, watch.waiting_for, stream.responses[-1].waiting_for) == (False, obstacle, obstacle)
         assert unordered.current
 
@@ -206,6 +207,7 @@ def test_a_shard_that_does_not_respond_holds_back_only_ordered_watches_of_its_ke
             await client.watch("a", "m"),
         ]
         whole, _, lower = watches
+        prometheus.register(client, registry=(registry := CollectorRegistry()))
         await cluster.sleep(5)
         assert whole.current
 
@@ -214,6 +216,7 @@ def test_a_shard_that_does_not_respond_holds_back_only_ordered_watches_of_its_ke
         await client.put("a", "")
         assert [await transactions(watch, 2.5) for watch in watches] == [[], ["a"], ["a"]]
         assert (whole.waiting_for, lower.current) == ("shard 2", True)
+        assert registry.get_sample_value("ostraka_client_watch_stalls_total", {"client": ""}) == 1
         for rule in rules:
             withholder.release(rule)
         assert (await transactions(whole, 5), whole.current) == (["a"], True)
@@ -255,6 +258,30 @@ def test_a_subscription_with_a_filter_marks_the_last_event_that_it_receives() ->
         assert not subscription.current
 
     run(scenario, size=1)
+
+
+def test_a_state_ends_with_its_last_event_even_if_its_last_page_has_none() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, events = await two_shards(cluster), []
+        await client.put_many(dict.fromkeys("abcxyz", ""))
+        async with client.watch(prefix="", initial=True) as watch:
+            assert [event.more async for event in watch.events(0.5)] == [True] * 5 + [False]
+
+        subscription = client.on_change(prefix="")(events.append)
+        await subscription.started()
+        cluster.wires.isolate([client.number], [cluster.nodes[0].number], 5)
+        cluster.nodes[0].kill()  # This empties the node's buffer of recent changes.
+        cluster.nodes[0].start()
+        writer = cluster.client(timeout=10)
+        for _ in range(2):
+            await writer.txn(then=[Put("a", "new"), Put("x", "new")])
+        await writer.compact(await writer.position())
+        await cluster.until(lambda: len(events) == 2, 60)
+        assert [(event.key, event.more) for event in events] == [(b"a", True), (b"x", False)]
+        await subscription.close()
+
+    with patch.object(feed, "INITIAL_PAGE_KEYS", 2):
+        run(scenario, size=1)
 
 
 def test_a_watch_of_one_shard_takes_no_snapshot_and_watches_of_several_share_one() -> None:

@@ -62,7 +62,7 @@ class Event(NamedTuple):
     initial: bool = False
     """True if the event is part of the state at the start of the watch, instead of a change."""
     more: bool = False
-    """True if the next event belongs to the same transaction. It is False in the initial state."""
+    """True if the next event belongs to the same transaction, or to the same state of all keys."""
 
     @property
     def text(self) -> str:

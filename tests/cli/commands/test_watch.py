@@ -113,8 +113,10 @@ def test_resuming_from_a_json_line_repeats_only_an_unfinished_revision(watch) ->
         "prev": {"key": "a/1", "value": "two", "create_revision": 2, "mod_revision": 4, "version": 2},
         "revision": 5,
         "initial": False,
+        "more": False,
         "position": events[3]["position"],
     }
+    assert [event["more"] for event in events] == [False, True, False, False]
     for event, first in zip(events, (1, 1, 3, 4), strict=True):
         resumed = watch("--prefix", "a/", "--after", event["position"], "--idle", "0", before=changes)
         assert resumed.out.splitlines() == CHANGES[first:]

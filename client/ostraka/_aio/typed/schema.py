@@ -248,7 +248,7 @@ class TypedEvent[Value]:
 
     @property
     def more(self) -> bool:
-        """True if the next event belongs to the same transaction. It is False in the initial state."""
+        """True if the next event belongs to the same transaction, or to the same state of all keys."""
         return self.raw.more
 
 

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from ostraka._aio.watches.delivery import Delivery
+from ostraka._aio.watches.delivery import Delivery, StatePages
 from ostraka._aio.watches.seen_keys import SeenKeys
 from ostraka._aio.watches.watch_support import WatchSpec
 from ostraka._core.state.lifecycle import DENIALS, LifeCycle
@@ -77,6 +77,8 @@ class EventSource:
         self._request = _listing(spec.request) if self._bridges_gaps else spec.request
         """The request of the next attempt."""
         self._delivery: Delivery | None = None
+        self._pages = StatePages()
+        """It outlives an attempt, because the record of the keys includes the event that it withholds."""
         self._feed: Feed | None = None
         """The feed of the latest attempt that has started."""
         self._is_consumer_waiting = False
@@ -92,6 +94,7 @@ class EventSource:
         source = EventSource(spec, has_error_handler=self._has_error_handler, keeps_trying=self._keeps_trying)
         source.life.has_started = self.life.has_started
         source._seen = self._seen
+        source._pages = self._pages
         source._request = self._resuming_request()
         source._position_before_gap = self.position
         return source
@@ -112,7 +115,7 @@ class EventSource:
 
     @property
     def waiting_for(self) -> str | None:
-        """What holds the current attempt back, or None."""
+        """The shard or the transaction that holds the current attempt back, or None."""
         return None if self._feed is None else self._feed.waiting_for
 
     def take(self) -> Event | None:
@@ -218,7 +221,7 @@ class EventSource:
                 await feed.wait()
 
                 for batch in feed.take():
-                    delivery.batches.append(batch._replace(events=self._events_for(batch, cursor)))
+                    delivery.batches.append(self._pages.shifted(batch._replace(events=self._events_for(batch, cursor))))
                     is_reading_state = isinstance(batch, InitialPage) and not batch.is_last
                     self._is_consumer_waiting = False
                 self.life.notify()

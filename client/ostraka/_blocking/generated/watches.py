@@ -29,7 +29,7 @@ class WatchMethods(Wrapper[aio.Watch]):
     def waiting_for(self) -> str | None:
         """A description of the shard or the transaction that holds the watch back, or None.
 
-        An obstacle is noticed within a few seconds. The watch continues by itself once it is gone.
+        An obstacle is noticed within a few seconds. The watch continues automatically once it is gone.
         """
         return self._inner.waiting_for
 

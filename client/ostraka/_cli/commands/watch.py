@@ -69,7 +69,7 @@ class WatchOptions:
     "--after",
     type=REVISION,
     metavar="POSITION",
-    help="Start after this position. A revision number needs a single key or --unordered. [default: now]",
+    help="Start after this position. A revision number needs one key, or --unordered and one shard. [default: now]",
 )
 @click.option(
     "--until",

@@ -56,6 +56,8 @@ class WatchSource:
         self._name = name
         self._addresses: dict[bytes, str] = {}
         """The node that serves each part, by the part's first key."""
+        self._shards: dict[bytes, int] = {}
+        """The number of each part's shard, for messages."""
         self._failing: set[bytes] = set()
         """The first keys of the parts that are interrupted. An empty key stands for the other reads."""
         self._lost: dict[bytes, None] = {}
@@ -68,7 +70,7 @@ class WatchSource:
     def waiting_for(self) -> str | None:
         """The shard or the transaction that keeps the watch from delivering changes, or None."""
         lost = list(self._lost)  # Any thread may call this.
-        return self._obstacle or (describe_shard(lost[0]) if lost else None)
+        return self._obstacle or (describe_shard(self._shards.get(lost[0], 0), lost[0]) if lost else None)
 
     def report_stall(self, obstacle: str | None) -> None:
         """Record and log what holds the feed's events back, or with None that they flow again."""
@@ -97,7 +99,8 @@ class WatchSource:
                 raise self._denied(error) from None
             except Retryable as error:
                 if not self._failing:
-                    _logger.warning("%s is interrupted, and will continue where it stopped: %s", self._name, error)
+                    cause = f"{error.what}: {error.why}"  # The error's remedy is for a caller that has to retry.
+                    _logger.warning("%s is interrupted, and will continue where it stopped: %s", self._name, cause)
                 self._failing.add(key)
                 if key:
                     self._lost[key] = None
@@ -128,6 +131,7 @@ class WatchSource:
                 # The part stays with this node, which will have its next changes in memory.
                 reply, address = await self._caller.find_replica(data, key, timeout=timeout)
                 self._addresses[key] = address
+                self._shards[key] = reply.changes.header.shard
             elif command.snapshot.includes:
                 reply = await self._caller.call(data, command.snapshot.ranges[0].start, write=False, timeout=timeout)
             else:

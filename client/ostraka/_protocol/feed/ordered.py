@@ -279,7 +279,7 @@ class OrderedFeed(Feed):
             if self._progress_at != since:
                 continue
 
-            probes = [self._probe(part, ChangesRequest.ALWAYS).changes for part in self._parts]
+            probes = [(part.shard, self._probe(part, ChangesRequest.ALWAYS).changes) for part in self._parts]
             obstacle = await find_obstacle(self._source.call, probes, self._clock)
             if self._progress_at == since:
                 self._is_stalled = True

@@ -21,29 +21,30 @@ NAMED_MAX: Final = 3
 type Send = Callable[[Command], Awaitable[Reply]]
 
 
-def describe_shard(key: bytes) -> str:
-    """Describe a shard whose number is unknown."""
-    return f"the shard of the key {key!r:.200}"
+def describe_shard(number: int, key: bytes) -> str:
+    """Describe the shard of a key. Its number is 0 if it is unknown, which happens only just after a split."""
+    return f"shard {number}" if number else f"the shard of the key {key!r:.200}"
 
 
-async def find_obstacle(send: Send, parts: Sequence[ChangesRequest], clock: Clock) -> str:
-    """Describe what keeps the parts of a watch from being read. Each part is given as a request for no revisions."""
-    obstacles = {part.key: describe_shard(part.key) for part in parts}
+async def find_obstacle(send: Send, parts: Sequence[tuple[int, ChangesRequest]], clock: Clock) -> str:
+    """Describe what keeps the parts of a watch from being read. Each has its shard, and a request for no revisions."""
+    obstacles = {part.key: describe_shard(shard, part.key) for shard, part in parts}
 
     async def examine(part: ChangesRequest) -> None:
         with suppress(OstrakaError):
             # One replica can serve the first read. The second needs a majority, and waits for staged transactions.
             response = (await send(Command(changes=part))).changes
-            obstacles[part.key] = f"shard {response.header.shard}"
+            shard = obstacles[part.key] = describe_shard(response.header.shard, part.key)
             if response.staged_by:
-                transaction = f"an unfinished transaction that shard {response.staged_by} coordinates"
-                obstacles[part.key] = f"{transaction}, with keys in shard {response.header.shard}"
+                obstacles[part.key] = (
+                    f"an unfinished transaction in {shard} (coordinated by shard {response.staged_by})"
+                )
 
             read = RangeRequest(key=part.key, range_end=part.range_end, count_only=True, without_count=True)
             await send(Command(range=read))
             del obstacles[part.key]
 
-    tasks = [start_task(examine(part)) for part in parts]
+    tasks = [start_task(examine(part)) for _, part in parts]
     try:
         await within(clock, clock.now() + RESPONSE_S, asyncio.wait(tasks))
     finally:
@@ -53,4 +54,4 @@ async def find_obstacle(send: Send, parts: Sequence[ChangesRequest], clock: Cloc
     names = list(dict.fromkeys(obstacles.values()))
     if len(names) > NAMED_MAX:
         names[NAMED_MAX:] = [f"{len(names) - NAMED_MAX} more"]
-    return " and ".join(names) or "a snapshot of its shards"
+    return ", ".join(names) or "a slow snapshot, although all its shards respond"
