@@ -207,6 +207,7 @@ def measure(workloads: list[Workload], side: Side) -> Sample:
     cluster = side.cluster
     environment = cluster.python_environment() if side.api == tail_client.SDK else os.environ
     seconds = workloads[0].seconds
+    bytes_before = machine.disk_writes(cluster.data)
     with side.awake(), ExitStack() as stack:
         clients = []
         for workload in workloads:
@@ -220,17 +221,17 @@ def measure(workloads: list[Workload], side: Side) -> Sample:
             client.send()
 
         sleep(WARM_UP_S)
-        cpu_before_s, bytes_before = cluster.cpu_s(), machine.disk_writes(cluster.data)
+        cpu_before_s = cluster.cpu_s()
         end = perf_counter() + seconds
         if side.is_compacted:
             sleep(COMPACTION_SHARE * seconds)
             side.compact()
         sleep(max(0.0, end - perf_counter()))
         cpu_s = cluster.cpu_s() - cpu_before_s
-        written_bytes = machine.disk_writes(cluster.data) - bytes_before
         load, *bystanders = (Figures(**client.receive()) for client in clients)
 
-    puts = load.operations_per_s * seconds
+    # This includes the warm-up, and the writes that the nodes have left unsynced.
+    written_bytes_per_s = (machine.disk_writes(cluster.data) - bytes_before) / (WARM_UP_S + seconds)
     return {
         RATE: load.operations_per_s,
         P50: load.p50_ms,
@@ -238,8 +239,8 @@ def measure(workloads: list[Workload], side: Side) -> Sample:
         P999: load.p999_ms,
         **({BYSTANDER_P99: bystanders[0].p99_ms} if bystanders else {}),
         FAILED: sum(figures.errors for figures in (load, *bystanders)),
-        CPU: 1e6 * cpu_s / puts,
-        WRITTEN: written_bytes / 1000 / clusters.NODES / puts,
+        CPU: 1e6 * cpu_s / seconds / load.operations_per_s,
+        WRITTEN: written_bytes_per_s / 1000 / clusters.NODES / load.operations_per_s,
     }
 
 
