@@ -6,7 +6,7 @@ what short pauses may cost: the saturated rates, the CPU time of a lone put, and
 Each side has one cluster for each data set, which is filled once and is suspended while another side runs. Its flushes
 and truncations therefore continue from round to round, and disturb no other side.
 
-    python -m bench.tail
+    python -m bench.tail  # about 13 minutes
     python -m bench.tail small large --rounds=1
 """
 
@@ -263,7 +263,7 @@ def workloads_of(load: Load, data: DataSet, seconds: float, earlier: Mapping[str
 
 
 def main() -> None:
-    parser = comparison.parser("tail", __doc__, rounds=3, seconds=10.0)
+    parser = comparison.parser("tail", __doc__, rounds=3, seconds=9.0)
     parser.add_argument("data_sets", nargs="*", choices=DATA_SETS, help="data sets (default: all)")
     parser.add_argument("--other", help="a checkout or a wheel that replaces the previous release")
     options = parser.parse_args()

@@ -78,7 +78,8 @@ def _by_side(corner: str, rounds: Rounds, columns: Mapping[str, str]) -> str:
 
 
 def _with_rounds(result: Result, *tables: str) -> str:
-    return "\n\n".join((*tables, "{rounds} rounds of {seconds:g} s.".format_map(result.setup)))
+    rounds = "1 round" if result.setup["rounds"] == 1 else f"{result.setup['rounds']} rounds"
+    return "\n\n".join((*tables, f"{rounds} of {result.setup['seconds']:g} s."))
 
 
 def _picture(plot: Plot, *_: Result) -> str:

@@ -35,7 +35,7 @@ def test_flushes_follow_the_load_within_a_few_steps_and_do_not_oscillate():
     assert set(sizes(policy, 20_000)[1:]) == {BYTES_MAX}
     medium = sizes(policy, 8000)[3:]
     assert 2 * BYTES_MIN < min(medium) <= max(medium) < min(1.1 * min(medium), BYTES_MAX / 2)
-    assert set(sizes(policy, 1000)[1:]) == {BYTES_MIN}
+    assert set(sizes(policy, 1000)[2:]) == {BYTES_MIN}
 
 
 def test_a_flush_is_as_large_as_the_index_that_it_rewrites():

@@ -29,7 +29,6 @@ GARBAGE_SHARE: Final = 1 / 8
 _PACKED_SHARE: Final = 1 / 16
 """The share of a step's rows that must be garbage before the others are packed."""
 
-_LAST_REVISION: Final = (1 << 63) - 1
 
 _IS_GARBAGE: Final = """(key < :start OR (length(:end) AND key >= :end) OR (
     mod_revision <= :logged_after
@@ -97,8 +96,7 @@ def _logged_after(ledger: Ledger, compacted: int) -> int:
     """Return the revision after which the sweep keeps every row of this shard's keys."""
     if not ledger.sweeps_compacted:  # The sweep after a split removes only the other shard's rows.
         return 0
-    if ledger.log_after is None:  # There is no change log until the conversion has ended.
-        return _LAST_REVISION
+    assert ledger.log_after is not None, "an open store has been converted"
     return max(compacted, ledger.log_after)
 
 

@@ -22,8 +22,9 @@ BYTES_MAX = UNFLUSHED_BYTES_MAX // 2
 """The memory of the changes that start a flush. At the maximum, the memory budget would start it anyway."""
 
 CHEAP_SHARE = 0.055
-CHANGE_FACTOR_MAX: Final = 4
-"""The most by which one flush changes the size of the next."""
+FACTOR_MIN: Final = 0.5
+FACTOR_MAX: Final = 4
+"""How much one flush changes the size of the next. It shrinks more slowly, because a burst of writes often resumes."""
 
 PACED_SHARE_MIN: Final = 0.1
 PACED_SHARE_MAX: Final = 0.5
@@ -81,7 +82,7 @@ class FlushPolicy:
         rows_share = core_share * min(1.0, fixed_bytes / max(1, cost.size_bytes))
 
         # The cost of a row falls about with the square root of the size of its flush.
-        factor = min(max(1 / CHANGE_FACTOR_MAX, (rows_share / CHEAP_SHARE) ** 2), CHANGE_FACTOR_MAX)
+        factor = min(max(FACTOR_MIN, (rows_share / CHEAP_SHARE) ** 2), FACTOR_MAX)
         self._bytes_for_load = min(max(BYTES_MIN, factor * self._bytes_for_load), BYTES_MAX)
         self._set_limits(max(self._bytes_for_load, cost.index_bytes))
 
