@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown
-from ostraka_server.admin import access
+from ostraka_server.admin import access, restore
 from ostraka_server.calls.errors import RequestFailed, as_reply, loading
 from ostraka_server.paxos.messages import TakeOver
 from tests.simulation.stack.simulator.cluster import Cluster, run
@@ -84,7 +84,7 @@ def test_a_split_is_not_mistaken_for_an_earlier_one_that_timed_out():
     run(scenario)
 
 
-@pytest.mark.parametrize("route", [access.route_change, access.route_accounts, access.route_settings])
+@pytest.mark.parametrize("route", [access.route_change, access.route_accounts, restore.route_settings])
 def test_a_node_that_does_not_serve_routes_no_change_of_the_access_policy(route):
     rpc = Mock()
     rpc.node.gateway.rejection = loading()
