@@ -33,7 +33,7 @@ def test_flushes_stay_small_if_larger_ones_would_save_little(puts_per_s, value_b
 def test_flushes_follow_the_load_within_a_few_steps_and_do_not_oscillate():
     policy = fixed_policy()
     assert set(sizes(policy, 20_000)[1:]) == {BYTES_MAX}
-    medium = sizes(policy, 8000)[3:]
+    medium = sizes(policy, 4400)[3:]
     assert 2 * BYTES_MIN < min(medium) <= max(medium) < min(1.1 * min(medium), BYTES_MAX / 2)
     assert set(sizes(policy, 1000)[2:]) == {BYTES_MIN}
 

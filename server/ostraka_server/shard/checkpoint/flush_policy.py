@@ -17,11 +17,13 @@ from ostraka_server.machine.mvcc.overlay import PAST_OVERHEAD_BYTES, ROW_OVERHEA
 from ostraka_server.runner import Pace
 from ostraka_server.shard.budgets import UNFLUSHED_BYTES_MAX
 
-BYTES_MIN = 2 << 20
-BYTES_MAX = UNFLUSHED_BYTES_MAX // 2
+BYTES_MIN: Final = 2 << 20
+BYTES_MAX: Final = UNFLUSHED_BYTES_MAX // 2
 """The memory of the changes that start a flush. At the maximum, the memory budget would start it anyway."""
 
-CHEAP_SHARE = 0.055
+CHEAP_SHARE: Final = 0.03
+"""At a higher share, the CPU time of small flushes would delay requests more than their shorter pauses save."""
+
 FACTOR_MIN: Final = 0.5
 FACTOR_MAX: Final = 4
 """How much one flush changes the size of the next. It shrinks more slowly, because a burst of writes often resumes."""
