@@ -87,10 +87,10 @@ static-types:
 	$(BIN)/mypy
 
 static-types-darwin:
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin -p ostraka -p ostraka_server
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin -p ostraka -p ostraka_cli -p ostraka_server
 
 static-types-win32:
-	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude '_cli/(dev/|commands/(dev|serve))|ostraka/testing/'
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka -p ostraka_cli --exclude 'ostraka_cli/(dev/|cluster/serve)|ostraka/testing/'
 
 # In a new checkout, every pytest worker would compile every test module. This does it once, while mypy uses another core.
 # It ignores errors, because the test run reports them.
@@ -102,7 +102,7 @@ test: $(DEV) ## Run the static checks and the quick tier of tests, which needs o
 	@$(MAKE) $(CONCURRENTLY) $(COMPILED) $(STATIC)
 	$(PYTEST) --tier=quick
 
-test-deep: $(DEV) ## Run the slower tests that need only Python; select folders with ONLY="paxos disk/log"
+test-deep: $(DEV) ## Run the slower tests that need only Python; select folders with ONLY="server/rules cli"
 	$(PYTEST) --tier=deep $(addprefix tests/,$(ONLY))
 
 # End-to-end tests often wait for timers, and an extra worker keeps the cores busy meanwhile.
@@ -160,4 +160,4 @@ format: $(DEV) ## Format the source code and apply automatic lint fixes
 
 clean: ## Remove caches and build output, but keep .venv and ./data
 	rm -rf build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
-	find client server tests bench scripts -name __pycache__ -type d -exec rm -rf {} +
+	find cli client server tests bench scripts -name __pycache__ -type d -exec rm -rf {} +

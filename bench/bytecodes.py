@@ -49,12 +49,12 @@ POLL_SLICE_S = 0.2
 KEY, VALUE = b"key", b"value"
 
 EVENTS = {
-    "frames": "ostraka_server.peers.frames:seal",
-    "iterations": "ostraka_server.driver.schedule:Schedule.start_iteration",
-    "syncs": "ostraka_server.driver.driver:Driver._flush_log",
-    "timers": "ostraka._util.clock:BootClock.call_at",
+    "frames": "peers.frames:seal",
+    "iterations": "driver.schedule:Schedule.start_iteration",
+    "syncs": "driver.driver:Driver._flush_log",
+    "timers": "_util.clock:BootClock.call_at",
 }
-"""The functions that are called once for each event of a kind."""
+"""The function that is called once for each event of a kind. Only the end of its name is the same in all releases."""
 
 type Request = Callable[[], object]
 
@@ -73,15 +73,18 @@ class Work(NamedTuple):
     @property
     def totals(self) -> dict[str, float]:
         """The counts per request."""
-        events = {name: self.calls[function] for name, function in EVENTS.items()}
+        events = {name: self._calls_of(function) for name, function in EVENTS.items()}
         totals = {"calls": self.calls.total(), "bytecodes": self.bytecodes.total(), **events}
         return {name: round(total / self.requests, 1 if name in EVENTS else None) for name, total in totals.items()}
+
+    def _calls_of(self, ending: str) -> int:
+        return sum(count for function, count in self.calls.items() if function.endswith(ending))
 
     def by_package(self) -> Work:
         packages = Work(Counter(), Counter(), self.requests)
         for function, calls in self.calls.items():
             parts = function.partition(":")[0].split(".")
-            package = parts[1] if parts[0] == "ostraka_server" and len(parts) > 1 else parts[0]
+            package = ".".join(parts[1:3]) if parts[0] == "ostraka_server" else parts[0]
             packages.calls[package] += calls
             packages.bytecodes[package] += self.bytecodes[function]
         return packages

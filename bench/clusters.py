@@ -75,10 +75,10 @@ def _prepared() -> str:
 def ostraka(root: Path = ROOT) -> System:
     """Return the Ostraka of this checkout, or of another checkout that has a .venv."""
     programs = Path(sys.executable).parent if root == ROOT else root / ".venv" / "bin"
-    command = str(programs / "ostraka")
+    command = [str(programs / "python"), "-P", "-m", "ostraka"]  # PYTHONPATH can select another release.
     return System(
         "ostraka",
-        lambda data, port: [command, "dev", f"--nodes={NODES}", f"--data-dir={data}", f"--base-port={port}"],
+        lambda data, port: [*command, "dev", f"--nodes={NODES}", f"--data-dir={data}", f"--base-port={port}"],
         [str(programs / "python"), "-m", "bench.load", "--json"],
         root,
         python_path="" if root == ROOT else python_path(root),
@@ -98,7 +98,7 @@ def other_version(source: Path) -> System:
 def python_path(source: Path) -> str:
     """Return the PYTHONPATH that selects the Ostraka of a checkout or of a wheel. A wheel is unpacked once."""
     if (source / "server" / "ostraka_server").is_dir():
-        return os.pathsep.join(str(source.resolve() / part) for part in ("client", "server"))
+        return os.pathsep.join(str(source.resolve() / part) for part in ("cli", "client", "server"))
     if not zipfile.is_zipfile(source):
         raise NotStarted(f"{source} is neither a checkout nor a wheel of Ostraka")
 

@@ -20,13 +20,13 @@ from random import Random
 from typing import NamedTuple
 
 from bench.requests import key_name
-from ostraka_server.disk.store import FileFactory, Owner, Store
-from ostraka_server.disk.store.factory import PAGE_BYTES
-from ostraka_server.levels import HIGHEST
-from ostraka_server.machine.mvcc.overlay import ROW_OVERHEAD_BYTES
-from ostraka_server.shard.budgets import UNFLUSHED_BYTES_MAX
-from ostraka_server.shard.checkpoint.reclaimer import BATCH_BLOCKS_MAX, BLOCK_PAGES, BLOCK_ROWS
-from ostraka_server.values import Delta, MachineState, PastFields, Row
+from ostraka_server.base.levels import HIGHEST
+from ostraka_server.base.values import Delta, MachineState, PastFields, Row
+from ostraka_server.replica.disk.store import FileFactory, Owner, Store
+from ostraka_server.replica.disk.store.factory import PAGE_BYTES
+from ostraka_server.replica.shard.budgets import UNFLUSHED_BYTES_MAX
+from ostraka_server.replica.shard.checkpoint.reclaimer import BATCH_BLOCKS_MAX, BLOCK_PAGES, BLOCK_ROWS
+from ostraka_server.rules.machine.mvcc.overlay import ROW_OVERHEAD_BYTES
 
 VALUE_BYTES = (16, 128, 512, 1024, 2048, 2750, 4096, 6200, 8192, 10_000, 12_300, 100_000)
 DATA_BYTES = 20_000_000

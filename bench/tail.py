@@ -31,7 +31,7 @@ from bench.requests import key_name
 from bench.workload import Workload
 from ostraka import Client
 from ostraka.testing._devcluster.plan import ETCD_PORTS
-from ostraka_server.levels import MINIMUM
+from ostraka_server.base.levels import MINIMUM
 
 ETCD_API, PREVIOUS = "Ostraka, etcd's API", "previous release"
 P999, BYSTANDER_P99, FAILED = "p99.9 ms", "p99 ms of another client", "failed"

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import click
 
-from ostraka._cli.app import COMMANDS
-from ostraka._cli.app import ostraka as group
+from ostraka_cli.app import COMMANDS
+from ostraka_cli.app import ostraka as group
 from scripts.documents import sentence_per_line, table
 
 SETTINGS = "serve"

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import yaml
 
-from ostraka_server.config import Config
-from ostraka_server.config.settings import _CLIENT_VARIABLES, ENV_PREFIX
+from ostraka_server.base.config import Config
+from ostraka_server.base.config.settings import _CLIENT_VARIABLES, ENV_PREFIX
 from scripts.documents import ROOT
 
 CHART: Final = ROOT / "deploy" / "chart"

@@ -29,6 +29,7 @@ import pytest
 from scripts.mutation_runs import Outcome, run_forked
 from scripts.mutations import MutatedModules
 
+SOURCE_FOLDERS = ["cli", "client", "server"]
 DIRECTORY = Path(__file__).resolve().parent.parent / "build" / "mutate"
 UNMUTATED_TIMEOUT_SECONDS = 60.0
 HANG_SECONDS = 4.0
@@ -51,7 +52,7 @@ def enter_clone(commit: str) -> None:
     os.chdir(clone)
     git("checkout", "--quiet", "--force", "--detach", commit)
 
-    sources = [str(clone / "client"), str(clone / "server"), str(clone)]
+    sources = [*(str(clone / folder) for folder in SOURCE_FOLDERS), str(clone)]
     sys.path[:0] = sources
     os.environ["PYTHONPATH"] = os.pathsep.join(sources)
 
@@ -213,7 +214,7 @@ class Campaign:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m scripts.mutate", description=__doc__)
-    parser.add_argument("paths", nargs="*", default=["client", "server"], help="the folders or files to mutate")
+    parser.add_argument("paths", nargs="*", default=SOURCE_FOLDERS, help="the folders or files to mutate")
     parser.add_argument("--since", required=True, help="mutate the lines that changed after this commit")
     parser.add_argument("--commit", default="HEAD", help="the commit to test")
     parser.add_argument("--seed", type=int, default=0, help="selects the sample")

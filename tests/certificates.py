@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from ostraka._cli.certificate_authority import Authority
-from ostraka._cli.commands.security.certs import Subject, create_certificates
+from ostraka_cli.access.certificate_authority import Authority
+from ostraka_cli.access.certs import Subject, create_certificates
 
 EXPIRED = -1 / 48
 """The validity, in days, of a certificate that expired 30 minutes ago."""

@@ -20,8 +20,24 @@ class Limits(NamedTuple):
 
 
 USUAL_LIMITS = Limits(2.0, 2.5)
-CORE_FOLDERS = ("coordination", "disk", "driver", "machine", "membership", "paxos", "shard", "upgrade")
-DURABILITY_FOLDERS = ("backup", "commands", "hosting", "node", "recovery", "simulation")
+CORE_FOLDERS = (
+    "server/routing/coordination",
+    "server/replica/disk",
+    "server/replica/driver",
+    "server/replica/shard",
+    "server/rules/machine",
+    "server/rules/membership",
+    "server/rules/paxos",
+    "upgrade",
+)
+DURABILITY_FOLDERS = (
+    "client/backup",
+    "server/node",
+    "server/rules/commands",
+    "server/services/hosting",
+    "server/services/recovery",
+    "simulation",
+)
 LIMITS = dict.fromkeys(CORE_FOLDERS, Limits(4.0, 10.0)) | dict.fromkeys(DURABILITY_FOLDERS, Limits(2.0, 5.0))
 """A fault in the code that these folders test can lose data, so they get more time."""
 
@@ -46,8 +62,8 @@ def select(items: Sequence[pytest.Item], check: Check, seconds: Mapping[str, flo
     candidates = [item for item in eligible if item not in in_ci and tier_of(item) is Tier.DEEP]
     in_quick_tier = quick_sample(items)
     for function, cases in by_function(candidates).items():
-        folder = function.removeprefix("tests/").partition("/")[0]
-        limits = LIMITS.get(folder, USUAL_LIMITS)
+        of_folders = (limits for folder, limits in LIMITS.items() if function.startswith(f"tests/{folder}/"))
+        limits = next(of_folders, USUAL_LIMITS)
 
         # A function or a fixture without a stored time is new, and new code has the most bugs. It counts as free.
         parts = {function} | (shared_fixtures(cases[0]) - set_up_anyway)

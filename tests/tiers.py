@@ -12,7 +12,7 @@ SHRINK_FACTOR = 7
 It is a prime, so that a sample from a product of parameters has different values of each of them.
 """
 
-SLOW_FOLDERS = ("deploy", "e2e", "upgrade", "testing", "etcd", "simulation")
+SLOW_FOLDERS = ("deploy", "e2e", "upgrade", "client/testing", "etcd", "simulation")
 """The folders whose files take longest, in the order in which they start."""
 
 

@@ -1,6 +1,6 @@
 """Makes `python -m ostraka` equivalent to `ostraka`."""
 
-from ostraka._cli import main
+from ostraka_cli import main
 
 if __name__ == "__main__":
     main()

@@ -10,6 +10,7 @@ RUN python3 -m venv /build \
  && /build/bin/pip download --no-deps --only-binary :all: --require-hashes --requirement requirements/run.txt --dest /packages \
  && /build/bin/pip install --no-index --find-links /packages hatchling
 COPY pyproject.toml CHANGELOG.md LICENSE ./
+COPY cli cli
 COPY client client
 COPY server server
 # The wheel includes the manual, for `ostraka docs`.

@@ -9,7 +9,7 @@ import sys
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 
-from ostraka_server.config import Config
+from ostraka_server.base.config import Config
 
 TIMEOUT_S = 5
 

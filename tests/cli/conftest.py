@@ -35,4 +35,4 @@ def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     async def inline(work: Callable[[], object]) -> object:
         return work()
 
-    monkeypatch.setattr("ostraka._cli.commands.load.in_daemon_thread", inline)
+    monkeypatch.setattr("ostraka_cli.transfer.load.in_daemon_thread", inline)

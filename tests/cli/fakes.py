@@ -8,8 +8,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from ostraka._cli.app import run
-from ostraka._cli.session import Session
 from ostraka._protocol.position import Position
 from ostraka._protocol.values import DeleteResult, KeyValue, PutResult, Read
 from ostraka._util.byte_strings import as_bytes
@@ -20,11 +18,13 @@ from ostraka.txn import Compare, Operation, Put, Txn, TxnResult
 from ostraka.v1 import cluster_pb2, lock_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse, TxnRequest
-from ostraka_server.machine import Machine
-from tests.machine.bases import apply, empty
-from tests.machine.commands import entry
-from tests.shard.calls import RecordedCall
-from tests.shard.script import REPLIES
+from ostraka_cli.app import run
+from ostraka_cli.common.session import Session
+from ostraka_server.rules.machine import Machine
+from tests.server.replica.shard.calls import RecordedCall
+from tests.server.replica.shard.script import REPLIES
+from tests.server.rules.machine.bases import apply, empty
+from tests.server.rules.machine.commands import entry
 
 
 def given(options: dict[str, object]) -> dict[str, object]:

@@ -5,9 +5,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from ostraka._cli.app import run
-from ostraka._cli.session import Failure, Session, exit_code_of
 from ostraka.errors import OstrakaError
+from ostraka_cli.app import run
+from ostraka_cli.common.session import Failure, Session, exit_code_of
 from tests.cli.fakes import Outcome
 from tests.rigs.clocks import virtual_runner
 from tests.rigs.transport.cluster import client_of

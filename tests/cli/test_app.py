@@ -12,11 +12,11 @@ import click
 import pytest
 
 import ostraka as sdk
-from ostraka._cli.app import COMMANDS, TOPICS
-from ostraka._cli.app import ostraka as group
-from ostraka._cli.exits import MEANINGS, Exit
 from ostraka._util import extras
 from ostraka.errors import ConnectionLost, InvalidRequest, OstrakaError, OutcomeUnknown
+from ostraka_cli.app import COMMANDS, TOPICS
+from ostraka_cli.app import ostraka as group
+from ostraka_cli.common.exits import MEANINGS, Exit
 from tests.cli.fakes import FakeClient, Runner
 
 ALL = {name: command for name in COMMANDS if (command := group.get_command(click.Context(group), name))}
@@ -113,7 +113,7 @@ def test_a_usage_error_exits_with_2(ostraka: Runner, client: FakeClient, argumen
 
 
 def test_an_endpoint_that_the_sdk_rejects_is_a_usage_error(capfd: pytest.CaptureFixture[str]) -> None:
-    from ostraka._cli.app import run
+    from ostraka_cli.app import run
 
     assert run(["get", "k", "--endpoints", "nowhere:"]) == 2
     assert "nowhere" in capfd.readouterr().err
@@ -227,7 +227,7 @@ def test_completion_lists_the_commands(monkeypatch: pytest.MonkeyPatch, ostraka:
 @pytest.mark.deep
 def test_naming_a_command_imports_neither_grpc_nor_the_server_nor_rich() -> None:
     script = (
-        "import sys; from ostraka._cli.app import run; run(['get', '--help']);"
+        "import sys; from ostraka_cli.app import run; run(['get', '--help']);"
         "heavy = {'grpc', 'rich', 'asyncio', 'google.protobuf', 'ostraka_server'} & set(sys.modules);"
         "sys.exit(str(heavy) if heavy else 0)"
     )
@@ -238,7 +238,7 @@ def test_naming_a_command_imports_neither_grpc_nor_the_server_nor_rich() -> None
 @pytest.mark.deep
 def test_a_short_command_imports_only_the_parts_of_the_sdk_that_it_uses() -> None:
     script = (
-        "import atexit, sys; from ostraka._cli import main; atexit.register(lambda: print(*sys.modules.copy())); main()"
+        "import atexit, sys; from ostraka_cli import main; atexit.register(lambda: print(*sys.modules.copy())); main()"
     )
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
@@ -254,7 +254,7 @@ def test_a_short_command_imports_only_the_parts_of_the_sdk_that_it_uses() -> Non
 def test_without_the_extra_the_command_explains_how_to_install_it(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    from ostraka._cli import main
+    from ostraka_cli import main
 
     monkeypatch.setitem(extras.MODULES, "cli", ("click", "no_such_module"))
     with pytest.raises(SystemExit) as caught:

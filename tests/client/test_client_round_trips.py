@@ -10,7 +10,7 @@ from statistics import mean
 import pytest
 
 from ostraka.aio import Client, Job, Queue
-from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
 from tests.simulation.stack.helpers.handshakes import new_client
 from tests.simulation.stack.simulator.cluster import Cluster, Scenario, run
 from tests.simulation.stack.simulator.sites import Distance

@@ -9,8 +9,8 @@ from ostraka._core.routing.failures import Failures
 from ostraka._transport import TransportError
 from ostraka.errors import OutcomeUnknown, Permanent, Retryable, from_wire
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls import errors
-from ostraka_server.coordination import merges
+from ostraka_server.replica.calls import errors
+from ostraka_server.routing.coordination import merges
 
 
 def replies(*, surely_not_done):

@@ -5,9 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._cli.app import run as ostraka
-from ostraka._cli.commands.dev import environment
-from ostraka._cli.session import Session
 from ostraka._protocol.position import Position
 from ostraka._util.clock import BootClock
 from ostraka.aio import Client
@@ -15,13 +12,16 @@ from ostraka.errors import Fenced, TooLarge
 from ostraka.testing._devcluster.plan import plan
 from ostraka.v1.common_pb2 import Position as Wire
 from ostraka.v1.common_pb2 import Reason
+from ostraka_cli.app import run as ostraka
+from ostraka_cli.common.session import Session
+from ostraka_cli.dev.command import environment
 from tests.client.core.leases.holding import TTL_S, holding
-from tests.machine.splitting import split_shard
 from tests.rigs.clocks import turns, virtual_time
 from tests.rigs.node.stepped import ScriptedNode
 from tests.rigs.transport.cluster import client_of
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport
-from tests.shard.calls import whole_range
+from tests.server.replica.shard.calls import whole_range
+from tests.server.rules.machine.splitting import split_shard
 from tests.simulation.stack.simulator.cluster import run
 
 

@@ -51,7 +51,7 @@ def test_an_import_loads_no_more_than_it_needs(statement: str, absent: list[str]
 def test_there_is_no_import_cycle_even_for_type_checking_or_inside_functions() -> None:
     graph = grimp.build_graph("ostraka", cache_dir=None)
     # The package itself exports its modules' names lazily. The command line has its own contracts.
-    modules = {each for each in graph.modules if each != "ostraka" and not each.startswith("ostraka._cli")}
+    modules = {each for each in graph.modules if each != "ostraka" and not each.startswith("ostraka_cli")}
     imports = {each: graph.find_modules_directly_imported_by(each) & modules for each in modules}
     order = list(TopologicalSorter(imports).static_order())  # This raises CycleError, which lists the cycle.
     assert order.index("ostraka._protocol.values") < order.index("ostraka.txn") < order.index("ostraka.aio")

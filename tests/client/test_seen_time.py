@@ -10,7 +10,7 @@ from ostraka.errors import OutOfBounds
 from ostraka.txn import Get, Put, exists
 from ostraka.v1 import queue_pb2
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.commands.table import request_in
+from ostraka_server.rules.commands.table import request_in
 from tests.client.both_clients import done, each_client, entered, listed
 from tests.rigs.clocks import virtual_runner
 from tests.rigs.transport.cluster import client_of

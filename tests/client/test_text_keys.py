@@ -22,7 +22,7 @@ from ostraka.checking import History
 from ostraka.errors import Unsupported
 from ostraka.testing._cluster import _split_keys
 from ostraka.v1.common_pb2 import Position as WirePosition
-from tests.backup import files
+from tests.client.backup import files
 from tests.compatibility import sdk
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport
 
@@ -41,7 +41,7 @@ NOT_KEYS = re.compile(
 
 CALLED_ELSEWHERE = re.compile(
     r"""
-      ostraka\.testing\..*  # These need processes: tests/testing.
+      ostraka\.testing\..*  # These need processes: tests/client/testing.
     | ostraka\.backup\.restore\.restore\(.*  # This needs a cluster: test_restore.py in the simulator's tests.
     | ostraka\.aio\.(Barrier|Election|Lock|Permit|Queue|ReadWriteLock|Semaphore|Transaction)\(.*  # Client methods.
     | ostraka\.aio\.Registration\(.*

@@ -4,7 +4,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from ostraka_server.config import Config
+from ostraka_server.base.config import Config
 from tests.compatibility import (
     cluster_output,
     command_line,
@@ -17,8 +17,8 @@ from tests.compatibility import (
     server_process,
 )
 from tests.compatibility.comparison import save
-from tests.node.exposed_metrics import exposed
 from tests.repo.sources import ROOT
+from tests.server.node.exposed_metrics import exposed
 
 
 def main(folder: Path) -> None:

@@ -3,8 +3,8 @@
 from contextlib import chdir
 from pathlib import Path
 
-from ostraka._cli.session import Session
 from ostraka.testing import Cluster
+from ostraka_cli.common.session import Session
 from tests.compatibility.comparison import Offer
 from tests.compatibility.output import json_fields, printed
 

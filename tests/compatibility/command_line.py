@@ -5,9 +5,9 @@ from typing import Any
 
 import click
 
-from ostraka._cli.app import ostraka
-from ostraka._cli.exits import Exit
-from ostraka._cli.session import Session
+from ostraka_cli.app import ostraka
+from ostraka_cli.common.exits import Exit
+from ostraka_cli.common.session import Session
 from tests.compatibility.comparison import HIGHEST, LOWEST, NEEDED, Offer
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Any
 
-from ostraka_server.config.settings import Setting
+from ostraka_server.base.config.settings import Setting
 from tests.compatibility.comparison import HIGHEST, LOWEST, NEEDED, Offer
 
 

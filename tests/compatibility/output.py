@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from click.testing import CliRunner
 from google.protobuf.message import Message
 
-from ostraka._cli.app import ostraka
-from ostraka._cli.session import Session
 from ostraka._protocol.values import KeyValue
 from ostraka.v1 import cluster_pb2
+from ostraka_cli.app import ostraka
+from ostraka_cli.common.session import Session
 from tests.cli.fakes import FakeClient
 from tests.compatibility.comparison import Offer
 

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 import pytest
 
-from ostraka_server.config.settings import About, settings_of
+from ostraka_server.base.config.settings import About, settings_of
 from tests.compatibility.comparison import broken
 from tests.compatibility.configuration import described
 

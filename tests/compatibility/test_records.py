@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka_server.config import Config
+from ostraka_server.base.config import Config
 from tests.compatibility import (
     cluster_output,
     command_line,
@@ -17,8 +17,8 @@ from tests.compatibility import (
     server_process,
 )
 from tests.compatibility.comparison import Offer, broken, load
-from tests.node.exposed_metrics import exposed
 from tests.repo.sources import ROOT
+from tests.server.node.exposed_metrics import exposed
 
 (RECORD,) = (Path(__file__).parent / "records").iterdir()
 INTENDED = {line for file in Path(__file__).parent.glob("breaks/*.txt") for line in file.read_text().splitlines()}

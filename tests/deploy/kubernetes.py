@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from ostraka._cli.certificate_authority import Authority
+from ostraka_cli.access.certificate_authority import Authority
 from tests.deploy.container import Container
 from tests.deploy.hosts import Host
 from tests.deploy.image import Image

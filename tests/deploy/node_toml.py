@@ -6,8 +6,8 @@ import textwrap
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
-from ostraka_server.config import Config
-from ostraka_server.config.settings import Setting
+from ostraka_server.base.config import Config
+from ostraka_server.base.config.settings import Setting
 from tests.repo.sources import ROOT
 
 FILE = ROOT / "deploy" / "node.toml"

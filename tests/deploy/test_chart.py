@@ -15,7 +15,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from ostraka_server.config import Config
+from ostraka_server.base.config import Config
 from scripts import manifests
 from tests.deploy import kubernetes
 from tests.deploy.chart import CHART, PREVIOUS_CHART, Rejected, documented_values, render

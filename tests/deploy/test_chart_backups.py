@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.backup.files import create
 from tests.certificates import create_certs
+from tests.client.backup.files import create
 from tests.deploy import kubernetes
 from tests.deploy.chart import documented, documented_values, render
 from tests.deploy.cluster import Node, serving

@@ -17,7 +17,7 @@ import pytest
 from ostraka import Client
 from ostraka.testing import Cluster
 from ostraka.v1.access_pb2 import BACKUP
-from ostraka_server.config import ConfigError
+from ostraka_server.base.config import ConfigError
 from scripts.manifests import CHART
 from tests.deploy import kubernetes
 

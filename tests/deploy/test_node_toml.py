@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka_server.config import Config
+from ostraka_server.base.config import Config
 from tests.deploy import node_toml
 
 

@@ -2,7 +2,7 @@
 
 import re
 
-from ostraka._cli.manual import Manual
+from ostraka_cli.docs.manual import Manual
 
 
 def blocks(page: str, language: str) -> list[str]:

@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from ostraka_server.config import Config
+from ostraka_server.base.config import Config
 from tests.e2e.foreground import in_foreground
 from tests.e2e.member import environment
 from tests.e2e.tools.network import private_network
@@ -68,7 +68,7 @@ INSTALL_SECONDS_MAX = 480
 INSTALLS = "pip install"
 """A block that contains this text runs outside the private network, because it downloads packages."""
 NEEDS_PYTEST = "import pytest"
-"""A block that contains this text is a test module of a user. tests/testing/test_plugin.py runs it with pytest."""
+"""A block that contains this text is a user's test module, which tests/client/testing/test_plugin.py runs."""
 STARTS_THE_CLUSTER = ("make run", "ostraka dev --etcd")
 """A block that begins with one of these commands keeps running in another terminal, so the caller runs it."""
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", flags=re.DOTALL | re.MULTILINE)

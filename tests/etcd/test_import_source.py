@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._cli.etcd_import.connection import Etcd, Login, SourceError
-from ostraka._cli.etcd_import.source import Source
 from ostraka._protocol.tokens import Secret
 from ostraka._transport.grpc import GrpcTransport
 from ostraka._util.clock import BootClock
+from ostraka_cli.etcd.connection import Etcd, Login, SourceError
+from ostraka_cli.etcd.source import Source
 from ostraka_server.wire import etcd_pb2 as pb
 from tests.e2e.commands import output
 from tests.e2e.harness import tool

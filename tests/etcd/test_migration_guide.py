@@ -15,7 +15,7 @@ from tests.e2e.harness import tool
 from tests.e2e.manual import block_with
 from tests.etcd.differential.connection import TIMEOUT_S, Connection
 from tests.etcd.servers import running_etcd, running_ostraka
-from tests.tls.organization import Organization
+from tests.server.base.tls.organization import Organization
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

@@ -4,8 +4,8 @@ from dataclasses import fields, replace
 from random import Random
 from typing import Any, cast
 
-from ostraka_server.paxos.messages import Message
-from ostraka_server.values import Ballot, Entry, Faulty
+from ostraka_server.base.values import Ballot, Entry, Faulty
+from ostraka_server.rules.paxos.messages import Message
 from tests.fuzz.shapes import number
 from tests.fuzz.trio import EPOCH, MEMBERS
 

@@ -9,17 +9,17 @@ from ostraka._protocol.priorities import contains_urgent
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, LOCK, READ, ChangePolicyRequest, ExplainRequest, ExplainResponse
 from ostraka.v1.common_pb2 import INVALID, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.access import restoring
-from ostraka_server.access.changes import ChangeError, Draft
-from ostraka_server.access.explain import explain
-from ostraka_server.access.freshness import Stamp
-from ostraka_server.access.pages import HEAD_KEY, PAGES, StoredPolicy, page_key
-from ostraka_server.access.policy import Policy
-from ostraka_server.access.rate_limits import may_be_upkeep
-from ostraka_server.access.sentences import of_policy_changes
-from ostraka_server.admin.methods import AUDIENCES
+from ostraka_server.api.admin.methods import AUDIENCES
 from ostraka_server.api.grpc.credentials import credentials_of
-from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.replica.calls.errors import RequestFailed
+from ostraka_server.services.access import restoring
+from ostraka_server.services.access.changes import ChangeError, Draft
+from ostraka_server.services.access.explain import explain
+from ostraka_server.services.access.freshness import Stamp
+from ostraka_server.services.access.pages import HEAD_KEY, PAGES, StoredPolicy, page_key
+from ostraka_server.services.access.policy import Policy
+from ostraka_server.services.access.rate_limits import may_be_upkeep
+from ostraka_server.services.access.sentences import of_policy_changes
 from ostraka_server.wire.policy_pb2 import PolicyHead, PolicyPage
 from tests.fuzz.decoder import Decoder
 

@@ -7,9 +7,9 @@ from random import Random
 from ostraka.backup.errors import BackupFileError
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.verification import verify
-from ostraka_server.quotas import stored
+from ostraka_server.services.quotas import stored
 from ostraka_server.wire.quota_pb2 import StoredQuotas
-from tests.backup.files import shop
+from tests.client.backup.files import shop
 from tests.fuzz.decoder import Decoder
 
 

@@ -18,29 +18,29 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
 from ostraka.v1.load_pb2 import LoadReportRequest
 from ostraka.v1.top_pb2 import TopRequest
-from ostraka_server.activity import ranking
-from ostraka_server.activity.observer import Observer
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.grpc.orca import INTERVAL_MAX_S, LoadService
 from ostraka_server.api.grpc.reflection import parse_request
 from ostraka_server.api.http.page_server import PageServer
 from ostraka_server.api.http.server import Page
 from ostraka_server.api.v1.exchange_service import ExchangeService
-from ostraka_server.calls.call import Caller
-from ostraka_server.calls.errors import overloaded
-from ostraka_server.calls.unsent import UnsentResponses
-from ostraka_server.config import Limits
-from ostraka_server.gateway.gateway import PARKED_RETRY_S
-from ostraka_server.levels import HIGHEST
-from ostraka_server.machine.mvcc.stepwise import finish
-from tests.api.http.client import respond
-from tests.api.loads import SteadyLoad
+from ostraka_server.base.config import Limits
+from ostraka_server.base.levels import HIGHEST
+from ostraka_server.replica.calls.call import Caller
+from ostraka_server.replica.calls.errors import overloaded
+from ostraka_server.replica.calls.unsent import UnsentResponses
+from ostraka_server.routing.activity import ranking
+from ostraka_server.routing.activity.observer import Observer
+from ostraka_server.routing.gateway.gateway import PARKED_RETRY_S
+from ostraka_server.rules.machine.mvcc.stepwise import finish
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
 from tests.rigs.clocks import ManualClock, VirtualClock, virtual_time
 from tests.rigs.metered_stream import serve_metered
 from tests.rigs.node.base import Node, hosting
-from tests.shard.script import Script, new_group
+from tests.server.api.http.client import respond
+from tests.server.api.loads import SteadyLoad
+from tests.server.replica.shard.script import Script, new_group
 
 EXPECTED_REASONS = (
     Reason.INVALID,

@@ -36,14 +36,14 @@ from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, HANDSHAKE_TIMEOUT_MS
 from ostraka_server.api.http.server import JSON, Exchange, HttpError, HttpServer, Page
 from ostraka_server.api.http.shared_port import SharedHttpServer
 from ostraka_server.api.http2.protocol import OUTPUT_BYTES_MAX
-from ostraka_server.calls.call import NODE, Caller
-from ostraka_server.config import Limits
-from tests.api.etcd.http.client import chunk, request
+from ostraka_server.base.config import Limits
+from ostraka_server.replica.calls.call import NODE, Caller
 from tests.fuzz.decoder import Decoder
 from tests.rigs import http2_client as h2
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.http2_client import Http2Client, frame, message
 from tests.rigs.memory_port import METHODS, READ_BYTES, SLEEP_S, UNARY, MemoryPort, MemorySocket
+from tests.server.api.etcd.http.client import chunk, request
 
 NAME = "gRPC connection"
 SEPARATOR = b"\xfe\xed"

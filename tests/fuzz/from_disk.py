@@ -8,32 +8,23 @@ from pathlib import Path
 from random import Random
 
 from ostraka import checking
-from ostraka._cli.formats.reader import read_records
-from ostraka._cli.formats.records import BadFile, BadRecord, encode_record
-from ostraka._cli.output.node_directories import NodeDirectories
-from ostraka._cli.verify.checks import check_saved
-from ostraka._cli.verify.history import Change, Circumstances, LockCall, Round, dump
 from ostraka._protocol.position import Position
 from ostraka.checking import dump_operations
 from ostraka.checking._jsonl import load_operations
 from ostraka.checking.transactions import ReadValue, Transaction, Write
 from ostraka.testing._devcluster.plan import Node, node_toml, nodes_in, write_cluster_json
 from ostraka.v1.common_pb2 import INVALID
-from ostraka_server.commands.results import (
-    AnswerLost,
-    CompactResult,
-    DeleteResult,
-    PutResult,
-    RangeResult,
-    ReadResult,
-    Rejected,
-    TxnResult,
-)
-from ostraka_server.config import Config, ConfigError
-from ostraka_server.disk.directory import rollback_guard
-from ostraka_server.disk.directory.data_directory import DataDirectory, DirectoryRefused
-from ostraka_server.disk.log.errors import LogRefused
-from ostraka_server.disk.log.format import (
+from ostraka_cli.common.formats.reader import read_records
+from ostraka_cli.common.formats.records import BadFile, BadRecord, encode_record
+from ostraka_cli.common.output.node_directories import NodeDirectories
+from ostraka_cli.verify.checks import check_saved
+from ostraka_cli.verify.history import Change, Circumstances, LockCall, Round, dump
+from ostraka_server.base.config import Config, ConfigError
+from ostraka_server.base.values import Row
+from ostraka_server.replica.disk.directory import rollback_guard
+from ostraka_server.replica.disk.directory.data_directory import DataDirectory, DirectoryRefused
+from ostraka_server.replica.disk.log.errors import LogRefused
+from ostraka_server.replica.disk.log.format import (
     HEADER_BYTES,
     SECTOR,
     LoggedState,
@@ -48,19 +39,28 @@ from ostraka_server.disk.log.format import (
     unpack_identity,
     unpack_manifest,
 )
-from ostraka_server.machine.lease.leases import Leases
-from ostraka_server.machine.lease.locks import Locks
-from ostraka_server.machine.mvcc import revision_times
-from ostraka_server.machine.mvcc.history import History
-from ostraka_server.machine.records import MalformedRecord
-from ostraka_server.machine.sessions import decode_session, encode_session
-from ostraka_server.values import Row
+from ostraka_server.rules.commands.results import (
+    AnswerLost,
+    CompactResult,
+    DeleteResult,
+    PutResult,
+    RangeResult,
+    ReadResult,
+    Rejected,
+    TxnResult,
+)
+from ostraka_server.rules.machine.lease.leases import Leases
+from ostraka_server.rules.machine.lease.locks import Locks
+from ostraka_server.rules.machine.mvcc import revision_times
+from ostraka_server.rules.machine.mvcc.history import History
+from ostraka_server.rules.machine.records import MalformedRecord
+from ostraka_server.rules.machine.sessions import decode_session, encode_session
 from ostraka_server.wire.record_pb2 import Compacted, Lease, Leased, Lock, LockClaim, Moments, Session
 from ostraka_server.wire.replica_pb2 import Hello, Seen
-from tests.cli.formats.lines import decode_record
+from tests.cli.common.formats.lines import decode_record
 from tests.fuzz.decoder import Decoder
 
-_FORMATS = "ostraka._cli.formats"
+_FORMATS = "ostraka_cli.common.formats"
 _FILES_TO_LOAD = [
     encode_record(b"k", b"v") + encode_record(b"\xff", b"\xfe" * 9),
     b'\xef\xbb\xbfkey;value\r\nk;v\r\nl;"v""\n"\r\n',
@@ -122,7 +122,7 @@ def decoders(directory: Path) -> list[Decoder]:
             "history", ("ostraka.checking._jsonl:load_operations",),
             lambda data: load_operations(data.decode("utf-8", "replace").splitlines()), _history(), (ValueError,),
         ),
-        Decoder("history of verify", ("ostraka._cli.verify.history:load",), _check_rounds, _rounds(), (ValueError,)),
+        Decoder("history of verify", ("ostraka_cli.verify.history:load",), _check_rounds, _rounds(), (ValueError,)),
         Decoder(
             "cluster.json", ("ostraka.testing._devcluster.plan:nodes_in",), _in_file(cluster, nodes_in),
             [cluster.read_bytes()],
@@ -158,7 +158,7 @@ def _node_directory(certs: Path) -> Decoder:
     certs.mkdir()
     NodeDirectories(certs, "shop").write({"n1": ["db1"]})
     file = certs / "n1" / "node.toml"
-    sites = ("ostraka._cli.output.node_directories:NodeDirectories.__init__",)
+    sites = ("ostraka_cli.common.output.node_directories:NodeDirectories.__init__",)
     read = _in_file(file, lambda _: NodeDirectories(certs, None))
     return Decoder("configuration from certs", sites, read, [file.read_bytes()], (ValueError,), share=1)
 

@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from ostraka._transport import TransportError
 from ostraka._util.clock import time_limit
-from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.api.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.grpc_port import services_of
 from ostraka_server.api.etcd.http.decoding import InvalidJson, Splitter, decode
@@ -25,16 +25,16 @@ from ostraka_server.api.etcd.http.encoding import encode
 from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.methods import Method
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
-from ostraka_server.calls.call import acting_as
-from ostraka_server.cluster.etcd import SET_ALARM, EtcdAlarms
-from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.replica.calls.call import acting_as
+from ostraka_server.routing.gateway.routing import SYSTEM_GROUP
+from ostraka_server.services.cluster.etcd import SET_ALARM, EtcdAlarms
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
-from tests.api.etcd.http.client import chunk, request
-from tests.api.etcd.http.json_node import JsonNode
 from tests.fuzz.decoder import Decoder
 from tests.rigs.clocks import VirtualClock, turns, virtual_runner
 from tests.rigs.node.stepped import SteppedNode
+from tests.server.api.etcd.http.client import chunk, request
+from tests.server.api.etcd.http.json_node import JsonNode
 
 WAIT_S = 2.0
 """The virtual time after which a call that waits, such as a watch, is cancelled."""

@@ -5,13 +5,13 @@ from contextlib import suppress
 
 from google.protobuf.message import DecodeError
 
-from ostraka_server.membership.directory import Directory
-from ostraka_server.paxos.formation import FormationStage, PeerRejected
-from ostraka_server.peers.admission import hellos, known_peers
+from ostraka_server.routing.peers.admission import hellos, known_peers
+from ostraka_server.rules.membership.directory import Directory
+from ostraka_server.rules.paxos.formation import FormationStage, PeerRejected
 from ostraka_server.wire import membership_pb2
 from ostraka_server.wire.replica_pb2 import Hello, Stage
 from tests.fuzz.decoder import Decoder
-from tests.peers.hellos import DIRECTORY, FOUNDERS, Greeter, founder, hello_of, identity, joiner
+from tests.server.routing.peers.hellos import DIRECTORY, FOUNDERS, Greeter, founder, hello_of, identity, joiner
 
 _ERRORS = (DecodeError, PeerRejected)
 

@@ -8,34 +8,34 @@ from unittest.mock import Mock
 from ostraka._transport import TRANSFER_LEADER
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server import values
-from ostraka_server.calls.errors import RequestFailed
-from ostraka_server.config import Limits
-from ostraka_server.disk.store import MemoryFactory, Owner, Store, StoreError, complete
-from ostraka_server.driver import codec
-from ostraka_server.epochs import encode_seal, next_configuration
-from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.routing import FIRST_LAYOUT, Layout, MalformedLayout, Shard
-from ostraka_server.machine import Machine, UnknownEntry
-from ostraka_server.peers.frames import HEADER_BYTES, FrameReader, MalformedFrame, seal
-from ostraka_server.peers.rpc import RpcClient
-from ostraka_server.peers.send_queue import Reassembler
-from ostraka_server.shard import budgets
-from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
-from ostraka_server.shard.snapshots.sink import Delivery
-from ostraka_server.values import EMPTY_STATE, NO_BALLOT
+from ostraka_server.base import values
+from ostraka_server.base.config import Limits
+from ostraka_server.base.values import EMPTY_STATE, NO_BALLOT
+from ostraka_server.replica.calls.errors import RequestFailed
+from ostraka_server.replica.disk.store import MemoryFactory, Owner, Store, StoreError, complete
+from ostraka_server.replica.driver import codec
+from ostraka_server.replica.shard import budgets
+from ostraka_server.replica.shard.snapshots.messages import Chunk, OfferSnapshot
+from ostraka_server.replica.shard.snapshots.sink import Delivery
+from ostraka_server.routing.gateway.gateway import Gateway
+from ostraka_server.routing.gateway.routing import FIRST_LAYOUT, Layout, MalformedLayout, Shard
+from ostraka_server.routing.peers.frames import HEADER_BYTES, FrameReader, MalformedFrame, seal
+from ostraka_server.routing.peers.rpc import RpcClient
+from ostraka_server.routing.peers.send_queue import Reassembler
+from ostraka_server.rules.epochs import encode_seal, next_configuration
+from ostraka_server.rules.machine import Machine, UnknownEntry
 from ostraka_server.wire import layout_pb2, replica_pb2
 from ostraka_server.wire.entry_pb2 import Entry
-from tests.api.cluster_node import ClusterNode
 from tests.fuzz import from_hellos, from_recovery
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
-from tests.machine.bases import DictBase, apply, empty, flush
-from tests.machine.commands import delete, entry, put
 from tests.rigs.clocks import ManualClock, VirtualClock, virtual_time
 from tests.rigs.node.base import connect, hosting
 from tests.rigs.node.stepped import Cluster
-from tests.shard.snapshot_sink import sink_responses
+from tests.server.api.cluster_node import ClusterNode
+from tests.server.replica.shard.snapshot_sink import sink_responses
+from tests.server.rules.machine.bases import DictBase, apply, empty, flush
+from tests.server.rules.machine.commands import delete, entry, put
 
 OWNER = Owner("cluster", "n1", 1)
 

@@ -7,7 +7,7 @@ from ostraka._protocol.queue_keys import Entry, Keys
 from ostraka._transport import TransportError
 from ostraka.v1.common_pb2 import NO_LEADER
 from ostraka.v1.queue_pb2 import JobReceipt
-from ostraka_server.queues.queues import Queues
+from ostraka_server.services.queues.queues import Queues
 from ostraka_server.wire.queue_pb2 import ForwardedTake
 from tests.fuzz.decoder import Decoder
 

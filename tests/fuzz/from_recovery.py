@@ -5,12 +5,12 @@ from dataclasses import replace
 from ostraka._transport import TransportError
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.recovery_pb2 import LogPage, RecoveryPlan
-from ostraka_server.epochs import encode_seal, next_configuration
-from ostraka_server.gateway.routing import LAYOUT_KEY, SYSTEM_GROUP
-from ostraka_server.membership.directory import Directory, NodeRecord
-from ostraka_server.recovery.entries import ForcedEntries
-from ostraka_server.recovery.plan import finished_directory, recorded_plan
-from ostraka_server.recovery.remote import decode_page
+from ostraka_server.routing.gateway.routing import LAYOUT_KEY, SYSTEM_GROUP
+from ostraka_server.rules.epochs import encode_seal, next_configuration
+from ostraka_server.rules.membership.directory import Directory, NodeRecord
+from ostraka_server.services.recovery.entries import ForcedEntries
+from ostraka_server.services.recovery.plan import finished_directory, recorded_plan
+from ostraka_server.services.recovery.remote import decode_page
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.fuzz.decoder import Decoder
 

@@ -14,9 +14,9 @@ from enum import Enum
 from random import Random
 from unittest.mock import patch
 
-from ostraka_server.driver import codec
-from ostraka_server.driver.codec import MalformedMessage
-from ostraka_server.paxos.messages import Message
+from ostraka_server.replica.driver import codec
+from ostraka_server.replica.driver.codec import MalformedMessage
+from ostraka_server.rules.paxos.messages import Message
 from ostraka_server.wire import replica_pb2
 from tests.fuzz.bounds import bounded_time
 from tests.fuzz.edits import STRANGER, edited

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from ostraka_server.driver import codec
+from ostraka_server.replica.driver import codec
 from tests.fuzz.__main__ import main
 from tests.fuzz.campaign import Tally, all_decoders, fuzz_decoders, fuzz_replicas, try_one
 from tests.fuzz.decoder import Decoder

@@ -1,6 +1,7 @@
 """Tests that every function in the product that decodes bytes is covered by a `Decoder`."""
 
 import ast
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -22,12 +23,14 @@ READING = {
 
 LOADING = {"json.load", "json.loads", "tomllib.load", "tomllib.loads", "pickle.loads", "marshal.load", "marshal.loads"}
 
+SERVER_AND_LAYER = re.compile(r"^ostraka_server\.((services|routing|replica|rules|base)\.|api\.(?=admin))?")
+"""The beginning of a module's name, which the names of the sites omit."""
 OWN_BYTES = {
     "ostraka._protocol.row_sum:sum_words",
     "ostraka._core.calls.failover:_is_long_poll",
     "ostraka._core.calls.writer:_without_reservations",
     "ostraka.backup._spool:Spool.take",
-    "ostraka._cli.queue_records:DeferredJobs.records",
+    "ostraka_cli.transfer.queue_records:DeferredJobs.records",
     "ostraka._transport.relay:Relay.unary",
     "ostraka._transport.relay:_RelayStream.send",
     "ostraka._transport.relay:_read",
@@ -76,7 +79,7 @@ def _found() -> set[str]:
             if not any(name.rpartition(".")[2] in text for name in (*READING, *LOADING)):
                 continue  # Parsing is the slow step.
             module = ".".join(path.relative_to(sources.ROOT / root).with_suffix("").parts)
-            module = module.removeprefix("ostraka_server.").removesuffix(".__init__")
+            module = SERVER_AND_LAYER.sub("", module).removesuffix(".__init__")
             found |= {f"{module}:{site}" for site in _sites(sources.parsed(path))}
     return found
 

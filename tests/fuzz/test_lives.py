@@ -5,9 +5,9 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka_server.paxos import Replica
-from ostraka_server.paxos.acceptor import Acceptor
-from ostraka_server.paxos.messages import Message
+from ostraka_server.rules.paxos import Replica
+from ostraka_server.rules.paxos.acceptor import Acceptor
+from ostraka_server.rules.paxos.messages import Message
 from tests.fuzz.campaign import fuzz_replicas
 from tests.fuzz.lives import HOSTILE_MESSAGES, Kind, Life, kind_of
 

@@ -11,15 +11,15 @@ from google.protobuf.message_factory import GetMessageClass
 
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Error
-from ostraka_server.access.etcd_accounts import CHANGE_ACCOUNTS
-from ostraka_server.admin.methods import METHODS
+from ostraka_server.api.admin.methods import METHODS
 from ostraka_server.api.v1.services import Services
-from ostraka_server.cluster.etcd import SET_ALARM
+from ostraka_server.services.access.etcd_accounts import CHANGE_ACCOUNTS
+from ostraka_server.services.cluster.etcd import SET_ALARM
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse
 from tests.fuzz.mutation import mutate
 from tests.fuzz.shapes import fill
-from tests.peers.whole_nodes import responder, send
+from tests.server.routing.peers.whole_nodes import responder, send
 from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.host import Host

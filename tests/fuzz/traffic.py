@@ -11,12 +11,12 @@ from ostraka.aio import Client
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import ExchangeRequest
-from ostraka_server.driver.codec import encode, encode_beats
-from ostraka_server.driver.volatile_vote import VolatileVote
-from ostraka_server.epochs import encode_seal, round_before
-from ostraka_server.paxos.messages import Heartbeat, HeartbeatAck, Probe, Progress
-from ostraka_server.peers.frames import FrameReader
-from ostraka_server.values import Ballot, Entry
+from ostraka_server.base.values import Ballot, Entry
+from ostraka_server.replica.driver.codec import encode, encode_beats
+from ostraka_server.replica.driver.volatile_vote import VolatileVote
+from ostraka_server.routing.peers.frames import FrameReader
+from ostraka_server.rules.epochs import encode_seal, round_before
+from ostraka_server.rules.paxos.messages import Heartbeat, HeartbeatAck, Probe, Progress
 from ostraka_server.wire.replica_pb2 import Message
 from tests.simulation.stack.simulator.cluster import ROUGH, Cluster, run
 from tests.simulation.stack.simulator.tcp import Line

@@ -6,15 +6,15 @@ Their messages pass through the codec and can arrive in any order.
 from collections.abc import Iterable
 from random import Random
 
-from ostraka_server.disk.log import AcceptorLog, LogConfig
-from ostraka_server.driver import codec
-from ostraka_server.driver.volatile_vote import VolatileVote
-from ostraka_server.epochs import Configuration
-from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica
-from ostraka_server.paxos.acceptor import AHEAD_ENTRIES_MAX
-from ostraka_server.paxos.messages import Accepted, Decided, HeartbeatAck, Message, Promise, Send
-from ostraka_server.values import NO_BALLOT, Entry
-from tests.disk.log.memory import MemoryDirectory
+from ostraka_server.base.values import NO_BALLOT, Entry
+from ostraka_server.replica.disk.log import AcceptorLog, LogConfig
+from ostraka_server.replica.driver import codec
+from ostraka_server.replica.driver.volatile_vote import VolatileVote
+from ostraka_server.rules.epochs import Configuration
+from ostraka_server.rules.paxos import Durable, PaxosConfig, Ready, Replica
+from ostraka_server.rules.paxos.acceptor import AHEAD_ENTRIES_MAX
+from ostraka_server.rules.paxos.messages import Accepted, Decided, HeartbeatAck, Message, Promise, Send
+from tests.server.replica.disk.log.memory import MemoryDirectory
 
 GROUP = 1
 EPOCH = 1

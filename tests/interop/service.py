@@ -15,8 +15,8 @@ import uvloop
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.policy import native_policy
 from ostraka_server.api.grpc.server import listen, new_server
-from ostraka_server.config import Address, Limits, Tls
-from ostraka_server.tls.certificates import Certificates
+from ostraka_server.base.config import Address, Limits, Tls
+from ostraka_server.base.tls.certificates import Certificates
 
 AGE_MS = 500
 PEER_DELAY_MS = 10

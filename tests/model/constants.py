@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
-from ostraka_server import machine
+from ostraka_server.rules import machine
 
 LIMITS = {
     "lease.leases.CLAIMED_KEYS_MAX": 1,

@@ -4,15 +4,15 @@ from collections.abc import Sequence
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.calls import errors
-from ostraka_server.calls.call import Call
-from ostraka_server.calls.responses import ReplyBuilder
-from ostraka_server.commands.table import RANGE, TTL
-from ostraka_server.disk.store import ConnectionFactory, Owner, Store, complete, take
-from ostraka_server.machine import Machine, ScanBudget, needs_scan
-from ostraka_server.machine.mvcc.cache import RowCache
-from ostraka_server.shard.reads.local_reads import RangeRead
-from ostraka_server.values import EMPTY_STATE, Delta
+from ostraka_server.base.values import EMPTY_STATE, Delta
+from ostraka_server.replica.calls import errors
+from ostraka_server.replica.calls.call import Call
+from ostraka_server.replica.calls.responses import ReplyBuilder
+from ostraka_server.replica.disk.store import ConnectionFactory, Owner, Store, complete, take
+from ostraka_server.replica.shard.reads.local_reads import RangeRead
+from ostraka_server.rules.commands.table import RANGE, TTL
+from ostraka_server.rules.machine import Machine, ScanBudget, needs_scan
+from ostraka_server.rules.machine.mvcc.cache import RowCache
 from tests import audit
 from tests.model.outcome import Outcome, Rejection
 

@@ -9,9 +9,9 @@ from random import Random
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from ostraka_server.disk.store import FileFactory, MemoryFactory, blocks
-from ostraka_server.disk.store import past as past_runs
-from ostraka_server.machine import sessions
+from ostraka_server.replica.disk.store import FileFactory, MemoryFactory, blocks
+from ostraka_server.replica.disk.store import past as past_runs
+from ostraka_server.rules.machine import sessions
 from tests.model.sessions import ANSWER_BYTES_MAX, CLIENTS_MAX, WINDOW
 from tests.model.world import World
 from tests.simulation.shrink import minimize

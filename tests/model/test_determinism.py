@@ -10,19 +10,19 @@ from random import Random
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.config import Limits
-from ostraka_server.disk.store import MemoryFactory, Owner, Store
-from ostraka_server.disk.store.layout import SMALL_THRESHOLDS, Thresholds
-from ostraka_server.levels import HIGHEST, Level
-from ostraka_server.machine import Machine
-from ostraka_server.machine.mvcc.cache import RowCache
-from ostraka_server.values import EMPTY_STATE
+from ostraka_server.base.config import Limits
+from ostraka_server.base.levels import HIGHEST, Level
+from ostraka_server.base.values import EMPTY_STATE
+from ostraka_server.replica.disk.store import MemoryFactory, Owner, Store
+from ostraka_server.replica.disk.store.layout import SMALL_THRESHOLDS, Thresholds
+from ostraka_server.rules.machine import Machine
+from ostraka_server.rules.machine.mvcc.cache import RowCache
 from ostraka_server.wire.entry_pb2 import Entry
 from ostraka_server.wire.record_pb2 import Session
-from tests.machine.bases import DictBase, apply, flush, ranged
-from tests.machine.commands import validate
-from tests.machine.random_requests import IDS, Requests, comparable
 from tests.model import constants
+from tests.server.rules.machine.bases import DictBase, apply, flush, ranged
+from tests.server.rules.machine.commands import validate
+from tests.server.rules.machine.random_requests import IDS, Requests, comparable
 from tests.tiers import quick_and_deep
 
 ENTRIES = 120

@@ -12,12 +12,12 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
-from ostraka_server.disk.store import Store
-from ostraka_server.machine.mvcc.history import History
-from ostraka_server.machine.mvcc.layers import Layers
-from ostraka_server.machine.mvcc.overlay import Overlay
-from ostraka_server.machine.sessions import Sessions
-from ostraka_server.values import MachineState
+from ostraka_server.base.values import MachineState
+from ostraka_server.replica.disk.store import Store
+from ostraka_server.rules.machine.mvcc.history import History
+from ostraka_server.rules.machine.mvcc.layers import Layers
+from ostraka_server.rules.machine.mvcc.overlay import Overlay
+from ostraka_server.rules.machine.sessions import Sessions
 from tests.model.runs import Failure, in_memory, lowered_limits, run, shrunk
 from tests.tiers import SHRINK_FACTOR, scaled
 

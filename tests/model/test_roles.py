@@ -12,9 +12,9 @@ from ostraka.v1.kv_pb2 import Compare, DeleteRequest, GetRequest, Operation, Put
 from ostraka.v1.lease_pb2 import GrantRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
 from ostraka.v1.transaction_pb2 import Part, StageRequest
-from ostraka_server.commands.results import Rejected, StagedResult
-from tests.machine.commands import delete, put
-from tests.machine.txn.staging import Shard, attempt, leased, resolve
+from ostraka_server.rules.commands.results import Rejected, StagedResult
+from tests.server.rules.machine.commands import delete, put
+from tests.server.rules.machine.txn.staging import Shard, attempt, leased, resolve
 from tests.simulation.mutants.registry import MUTANTS
 
 KEY, GAP, LEASE, OWNER = b"k", b"ka", 7, 9

@@ -12,14 +12,14 @@ from ostraka._protocol.wall_times import SKEW_MS_MAX
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
-from ostraka_server.disk.store import ConnectionFactory
-from ostraka_server.levels import HIGHEST
-from tests.machine.commands import entry
+from ostraka_server.base.levels import HIGHEST
+from ostraka_server.replica.disk.store import ConnectionFactory
 from tests.model import requests
 from tests.model.draws import Draws
 from tests.model.outcome import Outcome, Rejection
 from tests.model.replica import Replica
 from tests.model.shard import Shard
+from tests.server.rules.machine.commands import entry
 
 CACHES = (0, 2500, 1 << 20)
 EVERYTHING = Command(range=RangeRequest(key=b"\0", range_end=b"\0"))

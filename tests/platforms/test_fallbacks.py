@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._cli import app
 from ostraka._util.atomic_file import replacing
 from ostraka._util.clock import BootClock
-from ostraka_server import file_system
-from ostraka_server.disk.log.files import PosixDirectory
+from ostraka_cli import app
+from ostraka_server.base import file_system
+from ostraka_server.replica.disk.log.files import PosixDirectory
 
 F_FULLFSYNC = 51
 
@@ -122,7 +122,7 @@ def test_einval_from_a_pipe_is_a_broken_pipe_on_windows(monkeypatch, pipe, platf
     def write(_: bytes) -> None:
         raise OSError(errno.EINVAL, "Invalid argument", filename)
 
-    monkeypatch.setattr("ostraka._cli.session.write", write)
+    monkeypatch.setattr("ostraka_cli.common.session.write", write)
     with monkeypatch.context() as patched:
         patched.setattr(sys, "stdout", pipe)
         patched.setattr(app, "sys", type("Sys", (), vars(sys) | {"platform": platform}))

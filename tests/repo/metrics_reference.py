@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from ostraka._cli.manual import Manual
+from ostraka_cli.docs.manual import Manual
 from ostraka_server.node import etcd_metrics
-from ostraka_server.status.problems import Kind
+from ostraka_server.services.status.problems import Kind
 from scripts.documents import ROOT, Block, table
-from tests.node.exposed_metrics import exposed
+from tests.server.node.exposed_metrics import exposed
 
 PAGE = "docs/reference/metrics.md"
 

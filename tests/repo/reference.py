@@ -5,11 +5,11 @@ import re
 from itertools import groupby
 
 from ostraka import aio
-from ostraka._cli.exits import MEANINGS
 from ostraka.errors import TABLE, AnswerLost, OutcomeUnknown
 from ostraka.v1.common_pb2 import Reason
-from ostraka_server.config import Config
-from ostraka_server.config.settings import Setting
+from ostraka_cli.common.exits import MEANINGS
+from ostraka_server.base.config import Config
+from ostraka_server.base.config.settings import Setting
 from scripts.commands import commands
 from scripts.documents import Block, table
 from tests.repo import api_reference

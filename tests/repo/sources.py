@@ -1,8 +1,10 @@
 """Access to the repository's hand-written Python files, for the tests that apply a rule to all of them."""
 
 import ast
+import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -10,7 +12,7 @@ import pytest
 from ostraka._util.public import defining_module
 
 ROOT = Path(__file__).parent.parent.parent
-SHIPPED = ("client", "server")
+SHIPPED = ("cli", "client", "server")
 ALL = (*SHIPPED, "tests", "bench", "scripts", "examples")
 
 
@@ -18,6 +20,12 @@ def python_files(*folders: str) -> list[Path]:
     """Return the hand-written modules in `folders`, sorted by path."""
     found = (path for folder in folders for path in (ROOT / folder).rglob("*.py"))
     return sorted(path for path in found if not path.stem.endswith(("_pb2", "_pb2_grpc")))
+
+
+@cache
+def tracked() -> list[str]:
+    """Return the path of each file that git tracks, relative to the root of the repository."""
+    return subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines()
 
 
 def parsed(path: Path) -> ast.Module:

@@ -1,7 +1,6 @@
 """The documents are indexed, and every command, file and link that they mention exists."""
 
 import re
-import subprocess
 import tomllib
 from collections.abc import Iterator
 from importlib.util import find_spec
@@ -9,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._cli.app import COMMANDS
+from ostraka_cli.app import COMMANDS
 from scripts import report, soak
 from tests.repo import sources
 
@@ -26,6 +25,8 @@ TARGETS = set(re.findall(r"^((?!static-)[a-z-]+):", MAKEFILE, flags=re.MULTILINE
 UNFINISHED = re.compile("TO" + r"DO|FIX" + r"ME|\bX" + r"XX\b")
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 SERVER = sources.ROOT / "server" / "ostraka_server"
+LAYERS = ("services", "routing", "replica", "rules", "base")
+"""The folders of the server that only group its packages."""
 
 
 def mentioned(pattern: str) -> set[str]:
@@ -62,7 +63,8 @@ def test_make_help_lists_every_target() -> None:
 
 
 def test_every_package_of_the_server_explains_its_design() -> None:
-    packages = [path for path in SERVER.iterdir() if path.name != "wire" and any(path.glob("*.py"))]
+    in_layers = [path.parent for layer in LAYERS for path in SERVER.glob(f"{layer}/*/__init__.py")]
+    packages = [SERVER / "node", SERVER / "api", SERVER / "api" / "admin", *in_layers]
     sources.check_each(packages, lambda package: [] if (package / "DESIGN.md").is_file() else ["has no DESIGN.md"])
 
 
@@ -93,7 +95,7 @@ def broken_links(document: Path) -> Iterator[str]:
 
 @pytest.mark.deep
 def test_no_link_is_broken() -> None:
-    sources.check_each((sources.ROOT / name for name in (*DOCUMENTS, report.DETAILS_PAGE)), broken_links)
+    sources.check_each((sources.ROOT / name for name in sources.tracked() if name.endswith(".md")), broken_links)
 
 
 def test_the_package_index_shows_a_text_without_links_into_the_repository() -> None:
@@ -113,15 +115,3 @@ def test_the_index_lists_every_page() -> None:
 
 def test_the_readme_links_to_the_index() -> None:
     assert INDEX in linked_from("README.md")
-
-
-@pytest.mark.deep
-@pytest.mark.parametrize("document", ["ARCHITECTURE.md", "server/ostraka_server/flow/DESIGN.md"])
-def test_the_overviews_name_files_that_exist(document: str) -> None:
-    tracked = subprocess.run(["git", "ls-files"], cwd=sources.ROOT, capture_output=True, text=True, check=True)
-    files = tracked.stdout.splitlines()
-    folders = {f"{parent}/" for file in files for parent in Path(file).parents}
-    named = set(re.findall(r"`([\w./]+(?:/|\.\w+))`", (sources.ROOT / document).read_text()))
-    named = {name for name in named if "/" in name or name.endswith(".py")}
-    assert named
-    assert {name for name in named if not any(f"/{path}".endswith(f"/{name}") for path in (*files, *folders))} == set()

@@ -24,10 +24,10 @@ def loaded_by(module: str) -> set[str]:
 @pytest.mark.parametrize(
     ("module", "absent"),
     [
-        ("ostraka_server.paxos", {"asyncio", "grpc", "sqlite3"}),
-        ("ostraka_server.machine", {"asyncio", "grpc", "sqlite3"}),
+        ("ostraka_server.rules.paxos", {"asyncio", "grpc", "sqlite3"}),
+        ("ostraka_server.rules.machine", {"asyncio", "grpc", "sqlite3"}),
         ("ostraka.checking", {"asyncio", "grpc", "google"}),
-        ("ostraka.aio", {"click", "rich", "sortedcontainers", "ostraka_server"}),
+        ("ostraka.aio", {"click", "rich", "sortedcontainers", "ostraka_cli", "ostraka_server"}),
     ],
 )
 def test_importing_loads_no_more_than_is_needed(module: str, absent: set[str]) -> None:

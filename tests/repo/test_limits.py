@@ -9,23 +9,23 @@ from datetime import timedelta
 from ostraka._transport import connection
 from ostraka._util.parsing.durations import duration
 from ostraka._util.parsing.numbers import size
-from ostraka_server.access import changes, pages
 from ostraka_server.api.etcd.http import decoding, requests
 from ostraka_server.api.http import server
-from ostraka_server.calls import unsent
-from ostraka_server.commands import reservation_validation, txn_validation, validation
-from ostraka_server.config import Config
-from ostraka_server.gateway import routing
-from ostraka_server.machine import sessions
-from ostraka_server.machine.lease import leases, locks
-from ostraka_server.machine.mvcc import deleting
-from ostraka_server.machine.txn import evaluation as transaction
-from ostraka_server.peers.admission import applicants
-from ostraka_server.placement import moves
-from ostraka_server.quotas import stored
-from ostraka_server.shard import proposals
-from ostraka_server.shard.checkpoint import holds
-from ostraka_server.shard.reservations import memory
+from ostraka_server.base.config import Config
+from ostraka_server.replica.calls import unsent
+from ostraka_server.replica.shard import proposals
+from ostraka_server.replica.shard.checkpoint import holds
+from ostraka_server.replica.shard.reservations import memory
+from ostraka_server.routing.gateway import routing
+from ostraka_server.routing.peers.admission import applicants
+from ostraka_server.rules.commands import reservation_validation, txn_validation, validation
+from ostraka_server.rules.machine import sessions
+from ostraka_server.rules.machine.lease import leases, locks
+from ostraka_server.rules.machine.mvcc import deleting
+from ostraka_server.rules.machine.txn import evaluation as transaction
+from ostraka_server.rules.placement import moves
+from ostraka_server.services.access import changes, pages
+from ostraka_server.services.quotas import stored
 from tests.repo import reference, sources
 
 FIXED_LIMITS = {

@@ -10,7 +10,7 @@ from zipfile import ZipFile
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
-from ostraka._cli.manual import Manual, NotInManual
+from ostraka_cli.docs.manual import Manual, NotInManual
 from tests.repo import sources
 from tests.upgrade import releases
 
@@ -30,7 +30,7 @@ def shipped(tmp_path_factory: pytest.TempPathFactory) -> Manual:
             target = wheel / file.distribution_path
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(file.path, target)
-    return Manual(wheel / "ostraka" / "_manual")
+    return Manual(wheel / "ostraka_cli" / "_manual")
 
 
 def broken_references(manual: Manual, path: Path) -> Iterator[str]:
@@ -61,8 +61,8 @@ def released_references() -> set[str]:
         for name in wheel.namelist():
             if name.endswith(".py"):
                 references |= {command or page for command, page in REFERENCE.findall(wheel.read(name).decode())}
-            elif name.startswith("ostraka/_manual/"):
-                references |= {name.removeprefix("ostraka/_manual/"), Path(name).stem} - REMOVED_PAGES
+            elif name.startswith("ostraka_cli/_manual/"):
+                references |= {name.removeprefix("ostraka_cli/_manual/"), Path(name).stem} - REMOVED_PAGES
 
             # A wheel has no alert rules, but its runbook has a section for each of them.
             if name.endswith("/runbook.md"):
@@ -76,7 +76,7 @@ def test_a_built_wheel_has_every_page_and_section_that_the_previous_release_name
     (built,) = WheelBuilder(str(sources.ROOT)).build(directory=str(tmp_path), versions=["standard"])
     with ZipFile(built) as wheel:
         wheel.extractall(tmp_path)
-    manual = Manual(tmp_path / "ostraka" / "_manual")
+    manual = Manual(tmp_path / "ostraka_cli" / "_manual")
 
     references = released_references()
     assert {"limits", "docs/operate/runbook.md#ostrakanoquorum", "commands#details-of-watch"} <= references

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from ostraka_server.status.problems import Kind
+from ostraka_server.services.status.problems import Kind
 from scripts import dashboard
 from tests.e2e.tools.monitored import ALERTS, DASHBOARD, RUNBOOK
 

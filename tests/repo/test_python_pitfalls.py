@@ -13,15 +13,15 @@ HIDING_METHODS = {"exists", "is_file", "is_dir", "is_symlink"}
 HIDING_FUNCTIONS = {f"os.path.{name}" for name in ("exists", "lexists", "isfile", "isdir", "islink")}
 TOLERATED = {
     "client/ostraka/_blocking/logs.py": "It asks whether gevent has a hub.",
-    "client/ostraka/_cli/process/subreaper.py": "An unreadable /proc is as useless as a missing one.",
-    "client/ostraka/_cli/work/environment.py": "The text may be a token, which is too long for a path.",
+    "cli/ostraka_cli/common/process/subreaper.py": "An unreadable /proc is as useless as a missing one.",
+    "cli/ostraka_cli/queues/work/environment.py": "The text may be a token, which is too long for a path.",
     "client/ostraka/_util/parsing/paths.py": "Either result is an error that names the path.",
-    "server/ostraka_server/disk/directory/data_directory.py": "It looks for the ancestor that denies the access.",
+    "server/ostraka_server/replica/disk/directory/data_directory.py": "It looks for the inaccessible ancestor.",
 }
 """The modules with one such call, and why a hidden error does no harm there."""
 
 STARTS_TASKS = sources.ROOT / "client" / "ostraka" / "_util" / "background.py"
-SDK = [path for path in sources.python_files("client/ostraka") if "_cli" not in path.parts and path != STARTS_TASKS]
+SDK = [path for path in sources.python_files("client/ostraka") if path != STARTS_TASKS]
 
 
 def hidden_errors(path):

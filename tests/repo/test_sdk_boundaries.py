@@ -14,16 +14,16 @@ from tests.compatibility import modules, sdk
 from tests.repo import sources
 
 OUTSIDE_THE_CORE = (
-    "_aio/access.py",
-    "_aio/queue",
-    "_aio/recipes",
-    "_aio/typed",
-    "_cli",
-    "backup",
-    "checking",
-    "integrations",
-    "prometheus.py",
-    "testing",
+    "client/ostraka/_aio/access.py",
+    "client/ostraka/_aio/queue",
+    "client/ostraka/_aio/recipes",
+    "client/ostraka/_aio/typed",
+    "cli/ostraka_cli",
+    "client/ostraka/backup",
+    "client/ostraka/checking",
+    "client/ostraka/integrations",
+    "client/ostraka/prometheus.py",
+    "client/ostraka/testing",
 )
 STANDARD_NAMES = {"_asdict", "_exit", "_fields", "_make", "_replace"}
 """The public names of the standard library that start with an underscore."""
@@ -58,7 +58,7 @@ def test_only_the_public_modules_have_a_path_without_an_underscore():
 @pytest.mark.broad
 @pytest.mark.parametrize("part", OUTSIDE_THE_CORE)
 def test_a_package_uses_only_its_own_private_attributes(part):
-    root = sources.ROOT / "client" / "ostraka" / part
+    root = sources.ROOT / part
     trees = {path: sources.parsed(path) for path in ([root] if root.is_file() else sources.python_files(str(root)))}
     assert trees
     own = {name for tree in trees.values() for name in defined_attributes(tree)}

@@ -12,7 +12,7 @@ from tests.repo import sources
 
 CLOCK = sources.ROOT / "client" / "ostraka" / "_util" / "clock.py"
 # The supervisor of `ostraka lock` is a program of its own, which uses only the standard library.
-SUPERVISOR = sources.ROOT / "client" / "ostraka" / "_cli" / "process" / "subreaper.py"
+SUPERVISOR = sources.ROOT / "cli" / "ostraka_cli" / "common" / "process" / "subreaper.py"
 SIMULATED = [path for path in sources.python_files(*sources.SHIPPED) if path not in (CLOCK, SUPERVISOR)]
 # The names in `random` that do not use the global generator.
 INJECTED = {"random.Random", "random.SystemRandom"}

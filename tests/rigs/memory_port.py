@@ -22,8 +22,8 @@ from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.server import BuiltinServer
 from ostraka_server.api.grpc.interceptor import NATIVE, Interceptor, RpcStats
 from ostraka_server.api.grpc.policy import native_policy
-from ostraka_server.calls.unsent import UnsentResponses
-from ostraka_server.config import Limits
+from ostraka_server.base.config import Limits
+from ostraka_server.replica.calls.unsent import UnsentResponses
 from tests.rigs.http2_client import Http2Client
 
 UNARY, UPLOAD, DOWNLOAD, CHAT = METHODS = tuple(f"/t.T/{name}" for name in ("Unary", "Upload", "Download", "Chat"))

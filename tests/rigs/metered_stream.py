@@ -14,7 +14,7 @@ import grpc
 
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.grpc.context import Context, Metered, size_of, status_code, trailers_of
-from ostraka_server.calls.unsent import ResponseBacklog, UnsentResponses
+from ostraka_server.replica.calls.unsent import ResponseBacklog, UnsentResponses
 
 READ_BYTES_PER_S_MIN: Final = 128 << 10
 """The progress within a message is invisible, so a client is assumed to read it at this rate."""

@@ -11,7 +11,7 @@ from bench.clusters import ROOT, python_path
 from bench.comparison import OSTRAKA
 from bench.sites import clusters, deployment_client, deployments, value_clients, values
 from bench.sites.network import Link
-from ostraka_server.levels import HIGHEST
+from ostraka_server.base.levels import HIGHEST
 from tests.upgrade import releases
 
 

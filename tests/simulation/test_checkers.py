@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ostraka_server.epochs import encode_seal
+from ostraka_server.rules.epochs import encode_seal
 from tests.simulation.agreement import Agreement, Epoch
 from tests.simulation.execution import EMPTY_DIGEST, Execution, next_digest
 from tests.simulation.history import History

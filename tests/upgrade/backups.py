@@ -14,7 +14,7 @@ from ostraka import Client
 from ostraka.backup._schema import FORMAT
 from ostraka.backup.model import Lease
 from ostraka.testing import Cluster
-from tests.backup.files import create
+from tests.client.backup.files import create
 from tests.e2e.commands import output
 
 HERE = Path(__file__).parent

@@ -31,7 +31,7 @@ REJECTED = 7
 NO_RESOLUTION = """
 import asyncio
 
-from ostraka_server.gateway.shard_client import ShardClient
+from ostraka_server.routing.gateway.shard_client import ShardClient
 
 request = ShardClient.request
 

@@ -9,16 +9,16 @@ import pytest
 
 from ostraka.v1.common_pb2 import CLAIMED, INVALID
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.calls.call import Call
-from ostraka_server.commands.results import Rejected
-from ostraka_server.commands.table import request_in
-from ostraka_server.commands.validation import KEYS_TOGETHER_MAX
-from ostraka_server.config.sections import Limits
-from ostraka_server.machine import Machine
+from ostraka_server.base.config.sections import Limits
+from ostraka_server.replica.calls.call import Call
+from ostraka_server.rules.commands.results import Rejected
+from ostraka_server.rules.commands.table import request_in
+from ostraka_server.rules.commands.validation import KEYS_TOGETHER_MAX
+from ostraka_server.rules.machine import Machine
 from ostraka_server.wire.entry_pb2 import Entry
-from tests.machine.commands import batch, delete, entry, get, numbered, put, puts, register, scan, txn
 from tests.rigs.clocks import virtual_time
 from tests.rigs.node.stepped import SteppedNode
+from tests.server.rules.machine.commands import batch, delete, entry, get, numbered, put, puts, register, scan, txn
 from tests.upgrade.generated import Generator, paths
 from tests.upgrade.replay import empty_machine, step, with_records
 

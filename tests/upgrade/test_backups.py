@@ -13,8 +13,8 @@ from ostraka.backup import _source as source
 from ostraka.backup._schema import FORMAT
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import restore
-from ostraka_server.levels import Level
-from tests.backup.files import append, create, delete, sql, verified_cuts
+from ostraka_server.base.levels import Level
+from tests.client.backup.files import append, create, delete, sql, verified_cuts
 from tests.e2e.harness import configured
 from tests.repo.sources import ROOT
 from tests.simulation.stack.simulator.cluster import run

@@ -3,7 +3,7 @@
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.levels import Level
+from ostraka_server.base.levels import Level
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.model import constants
 from tests.upgrade import logs, releases

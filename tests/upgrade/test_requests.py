@@ -11,14 +11,14 @@ import pytest
 from ostraka.v1.common_pb2 import CLAIMED, INVALID, NOT_UPGRADED
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.snapshot_pb2 import CutResponse
-from ostraka_server.calls.call import Call
-from ostraka_server.calls.cut_responses import fill_cut
-from ostraka_server.calls.request_levels import GUARDED, IGNORABLE
-from ostraka_server.commands.results import Rejected
-from ostraka_server.commands.table import request_in
-from ostraka_server.commands.validation import check_snapshot
-from ostraka_server.levels import HIGHEST, MINIMUM
-from ostraka_server.machine.mvcc.dating import Reading
+from ostraka_server.base.levels import HIGHEST, MINIMUM
+from ostraka_server.replica.calls.call import Call
+from ostraka_server.replica.calls.cut_responses import fill_cut
+from ostraka_server.replica.calls.request_levels import GUARDED, IGNORABLE
+from ostraka_server.rules.commands.results import Rejected
+from ostraka_server.rules.commands.table import request_in
+from ostraka_server.rules.commands.validation import check_snapshot
+from ostraka_server.rules.machine.mvcc.dating import Reading
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.upgrade import schema
 from tests.upgrade.generated import names, names_in, paths

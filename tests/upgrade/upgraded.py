@@ -6,7 +6,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from ostraka import QueueEmpty, QuotaExceeded
-from ostraka_server.levels import Level
+from ostraka_server.base.levels import Level
 from tests.e2e.harness import until
 from tests.upgrade import releases
 

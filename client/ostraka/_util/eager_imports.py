@@ -8,7 +8,7 @@ import sys
 from typing import Final
 
 _EAGER: Final = "ostraka.", "ostraka_server."
-_MAY_BE_LAZY: Final = "ostraka._cli", "ostraka.testing"
+_MAY_BE_LAZY: Final = "ostraka.testing"
 
 
 def keep_imports_eager() -> None:
@@ -27,7 +27,9 @@ def import_sdk_on_demand() -> None:
     """Make the SDK's imports lazy, for a short command that neither forks nor uses the blocking client."""
 
     def is_lazy(importer: str | None, imported: str, names: tuple[str, ...] | None) -> bool:
-        return importer is not None and importer.startswith("ostraka.") and not _is_generated(importer)
+        return (
+            importer is not None and importer.startswith(("ostraka.", "ostraka_cli.")) and not _is_generated(importer)
+        )
 
     sys.set_lazy_imports_filter(is_lazy)
     sys.set_lazy_imports("all")

@@ -1,7 +1,7 @@
 """Takes cuts of one cluster under a compaction hold, each with its time, token parameters and leases.
 
 A *cut* is a position, one revision for each shard, whose state a backup records. A *hold* keeps the history from that
-position on from being compacted (`hold.py`).
+position on from being compacted (`_hold.py`).
 """
 
 import asyncio

@@ -19,7 +19,7 @@ from update import POLL_S, NotNow, Pod, StatefulSet, update
 
 from ostraka import Client
 from ostraka.errors import OstrakaError, Permanent
-from ostraka_server.config import ConfigError
+from ostraka_server.base.config import ConfigError
 
 REQUEST_TIMEOUT_S = 15
 INVALID_SETTING = 2

@@ -8,7 +8,7 @@ from typing import Any
 from api import Api, ApiError
 from update import CONTAINER, NotNow
 
-from ostraka_server.config import Config
+from ostraka_server.base.config import Config
 
 RUN = "ostraka/run"
 """The annotation of the StatefulSet that has the suffix of the current Jobs."""

@@ -3,8 +3,8 @@
 from collections import Counter
 from typing import Final, NamedTuple
 
-from ostraka_server.admin.methods import METHODS
-from ostraka_server.config import Limits
+from ostraka_server.api.admin.methods import METHODS
+from ostraka_server.base.config import Limits
 
 SPARE_CONNECTIONS: Final = 64
 """The number of connections beyond its limit that the client port accepts for `OPERATOR_METHODS`."""

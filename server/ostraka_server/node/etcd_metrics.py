@@ -12,11 +12,11 @@ from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import Keyspace
 from ostraka_server.api.etcd.maintenance import quota_bytes
 from ostraka_server.api.grpc.interceptor import MethodStats
-from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.metrics.registry import Labels, Metric, Metrics
+from ostraka_server.base.metrics.registry import Labels, Metric, Metrics
 from ostraka_server.node.metric_definitions import show_rpcs
-from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.services.hosting.hosted_group import HostedGroup
+from ostraka_server.services.hosting.replicas import Replicas
+from ostraka_server.services.status.node_status import NodeStatus
 
 PACKAGES = "/etcdserverpb.", "/v3lockpb.", "/v3electionpb."
 

@@ -15,26 +15,26 @@ from ostraka._transport.tls import CertificateError
 from ostraka._util import presence
 from ostraka._util.clock import SystemWallClock
 from ostraka.v1.access_pb2 import ACCESS_ON
-from ostraka_server.access.credentials import AdminToken
-from ostraka_server.access.freshness import Stamp
-from ostraka_server.access.strangers import Admission
 from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc.server import check_address
-from ostraka_server.config import Config
-from ostraka_server.disk.directory import data_directory
-from ostraka_server.disk.directory.data_directory import DirectoryInaccessible, DirectoryRefused
-from ostraka_server.disk.directory.disk_reserve import free_bytes, inode_shortage
-from ostraka_server.disk.directory.storage import ACCESS_FILE
-from ostraka_server.disk.log.acceptor import LOG_MISSING
-from ostraka_server.disk.log.format import segment_numbers
-from ostraka_server.disk.store import StoreError, check_sqlite
+from ostraka_server.base.config import Config
+from ostraka_server.base.tls.certificates import Certificates
 from ostraka_server.node import reachability
 from ostraka_server.node.endpoints import LISTEN_SETTINGS
 from ostraka_server.node.memory import usable_bytes
-from ostraka_server.paxos.formation import FormationStage
-from ostraka_server.status.forecasts import of_cas_and_clients, of_memory
-from ostraka_server.status.problems import of_certificate, of_split_settings
-from ostraka_server.tls.certificates import Certificates
+from ostraka_server.replica.disk.directory import data_directory
+from ostraka_server.replica.disk.directory.data_directory import DirectoryInaccessible, DirectoryRefused
+from ostraka_server.replica.disk.directory.disk_reserve import free_bytes, inode_shortage
+from ostraka_server.replica.disk.directory.storage import ACCESS_FILE
+from ostraka_server.replica.disk.log.acceptor import LOG_MISSING
+from ostraka_server.replica.disk.log.format import segment_numbers
+from ostraka_server.replica.disk.store import StoreError, check_sqlite
+from ostraka_server.rules.paxos.formation import FormationStage
+from ostraka_server.services.access.credentials import AdminToken
+from ostraka_server.services.access.freshness import Stamp
+from ostraka_server.services.access.strangers import Admission
+from ostraka_server.services.status.forecasts import of_cas_and_clients, of_memory
+from ostraka_server.services.status.problems import of_certificate, of_split_settings
 
 type Check = Callable[[Config], Iterable[str]]
 """Yields its warnings, and raises its error."""

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from ostraka._transport.tls import NOT_YET_VALID, client_contexts
-from ostraka_server.config import ADVERTISED, Config
-from ostraka_server.tls.certificates import Certificates, names_in
-from ostraka_server.tls.faults import handshake, why_rejected
+from ostraka_server.base.config import ADVERTISED, Config
+from ostraka_server.base.tls.certificates import Certificates, names_in
+from ostraka_server.base.tls.faults import handshake, why_rejected
 
 
 class Obstacle(NamedTuple):

@@ -18,14 +18,14 @@ from typing import NamedTuple
 from ostraka._transport.tls import state_of
 from ostraka._util import presence
 from ostraka._util.clock import Clock
-from ostraka_server.config import Config, ConfigError
-from ostraka_server.disk.directory.data_directory import IDENTITY_FILE
-from ostraka_server.disk.directory.disk_reserve import inode_shortage
-from ostraka_server.disk.files_in_use import FilesInUse
-from ostraka_server.logging_setup import LogLimiter
+from ostraka_server.base.config import Config, ConfigError
+from ostraka_server.base.logging_setup import LogLimiter
+from ostraka_server.base.runner import Runner
 from ostraka_server.node import preflight
-from ostraka_server.runner import Runner
-from ostraka_server.status.problems import Finding, Kind
+from ostraka_server.replica.disk.directory.data_directory import IDENTITY_FILE
+from ostraka_server.replica.disk.directory.disk_reserve import inode_shortage
+from ostraka_server.replica.disk.files_in_use import FilesInUse
+from ostraka_server.services.status.problems import Finding, Kind
 
 INTERVAL_S = 2.0
 FULL_INTERVAL_S = 60.0

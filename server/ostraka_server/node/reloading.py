@@ -10,8 +10,8 @@ from math import inf
 from typing import Final
 
 from ostraka._util.clock import Clock
-from ostraka_server.logging_setup import LogLimiter
-from ostraka_server.status.problems import Finding, Kind
+from ostraka_server.base.logging_setup import LogLimiter
+from ostraka_server.services.status.problems import Finding, Kind
 
 INTERVAL_S: Final = 0.2
 """This is less than a command takes to start, so a script can write a token or a certificate and use it next."""

@@ -7,12 +7,12 @@ from random import Random, SystemRandom
 from ostraka._transport import Transport
 from ostraka._transport.grpc import GrpcTransport
 from ostraka._util.clock import BootClock, Clock, SystemWallClock, WallClock, cpu_seconds
-from ostraka_server.config import Config
-from ostraka_server.disk.directory.storage import FileStorage, Storage
-from ostraka_server.disk.files_in_use import FilesInUse
-from ostraka_server.peers.sockets import Sockets, TcpSockets
-from ostraka_server.status.thread_waits import ThreadWaits, thread_waits
-from ostraka_server.tls.certificates import Certificates
+from ostraka_server.base.config import Config
+from ostraka_server.base.tls.certificates import Certificates
+from ostraka_server.replica.disk.directory.storage import FileStorage, Storage
+from ostraka_server.replica.disk.files_in_use import FilesInUse
+from ostraka_server.routing.peers.sockets import Sockets, TcpSockets
+from ostraka_server.services.status.thread_waits import ThreadWaits, thread_waits
 
 
 @dataclass(frozen=True, slots=True)

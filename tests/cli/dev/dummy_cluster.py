@@ -7,8 +7,8 @@ exit with that code.
 import sys
 from pathlib import Path
 
-from ostraka._cli.commands.dev import run_cluster
 from ostraka.testing._devcluster.plan import Node, plan
+from ostraka_cli.dev.command import run_cluster
 
 CHILD = """
 import http.server, os, signal, sys

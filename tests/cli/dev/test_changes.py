@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._cli.commands import dev
-from ostraka._cli.dev.control import PIPE, Request, is_listening, listening, receive, send
-from ostraka._cli.dev.files import ClusterFiles
-from ostraka._cli.dev.newcomer import why_not_wipe
-from ostraka._cli.dev.supervisor import Log, Ready, Send, Start, Supervisor, Wipe
 from ostraka._protocol import tokens
 from ostraka.testing._devcluster.plan import next_name, plan
 from ostraka.testing._devcluster.ports import HOST, find_free
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, Shard, ShardsResponse
-from ostraka_server.config import Config
+from ostraka_cli.dev import command as dev
+from ostraka_cli.dev.control import PIPE, Request, is_listening, listening, receive, send
+from ostraka_cli.dev.files import ClusterFiles
+from ostraka_cli.dev.newcomer import why_not_wipe
+from ostraka_cli.dev.supervisor import Log, Ready, Send, Start, Supervisor, Wipe
+from ostraka_server.base.config import Config
 from tests.cli.fakes import Runner
 
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._cli.commands.dev import banner, environment
 from ostraka.testing._devcluster.plan import Node, Placement, Saved, node_toml, nodes_in, plan, write_cluster_json
 from ostraka.testing._devcluster.ports import reserve
-from ostraka_server.config import Config
+from ostraka_cli.dev.command import banner, environment
+from ostraka_server.base.config import Config
 from tests.cli.fakes import Runner
 
 

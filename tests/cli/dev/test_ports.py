@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._cli.exits import Exit
 from ostraka.testing._devcluster.plan import plan
 from ostraka.testing._devcluster.ports import in_use, listeners, reserved
+from ostraka_cli.common.exits import Exit
 from tests.cli.fakes import Runner
 
 

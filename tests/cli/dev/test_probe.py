@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from ostraka._cli import certificate_authority
-from ostraka._cli.commands import dev
-from ostraka._cli.dev import probe
 from ostraka.errors import ConnectionLost
 from ostraka.testing._devcluster.plan import plan
 from ostraka.testing._devcluster.ports import HOST
+from ostraka_cli.access import certificate_authority
+from ostraka_cli.dev import command as dev
+from ostraka_cli.dev import probe
 from tests.cli.fakes import FakeClient
 
 (NODE,) = plan(1, Path("unused"), 7400)

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from ostraka.testing._devcluster.plan import node_toml, plan
-from ostraka_server.config import Config
-from ostraka_server.config.settings import ConfigError
+from ostraka_server.base.config import Config
+from ostraka_server.base.config.settings import ConfigError
 
 
 def configured(tmp_path: Path, *split_at: str) -> tuple[bytes, ...]:

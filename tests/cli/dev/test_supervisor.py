@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from ostraka._cli.dev.supervisor import (
+from ostraka_cli.dev.supervisor import (
     GRACE_S,
     PROBE_S,
     SLOW_S,

@@ -2,13 +2,13 @@
 
 import pytest
 
-from ostraka._cli.verify import checks
-from ostraka._cli.verify.checks import GUARANTEES, Findings, check_saved, is_delivered
-from ostraka._cli.verify.history import Change, Circumstances, LockCall, Round, dump, without_possible_expiries
 from ostraka.checking import Kind, Operation, Outcome
 from ostraka.checking._snapshots import VersionedCall
 from ostraka.checking._watches import Delivered
 from ostraka.checking.transactions import ReadValue, Transaction, Write
+from ostraka_cli.verify import checks
+from ostraka_cli.verify.checks import GUARANTEES, Findings, check_saved, is_delivered
+from ostraka_cli.verify.history import Change, Circumstances, LockCall, Round, dump, without_possible_expiries
 
 OK, FAILED, UNKNOWN = Outcome.OK, Outcome.FAILED, Outcome.UNKNOWN
 

@@ -10,17 +10,17 @@ from random import Random
 
 import pytest
 
-from ostraka._cli.commands.operations import verify
-from ostraka._cli.exits import Exit
-from ostraka._cli.process.signals import Received, Signals
-from ostraka._cli.verify.checks import Findings
-from ostraka._cli.verify.report import page
-from ostraka._cli.verify.summary import summarize
-from ostraka._cli.verify.timeline import Event, Timeline
-from ostraka._cli.verify.verifier import Verifier, prefixes_in
-from ostraka._cli.verify.workloads import Workloads
 from ostraka.errors import NoLeader, Overloaded, PermissionDenied, Unauthenticated
 from ostraka.v1.cluster_pb2 import Shard, StatusResponse
+from ostraka_cli.common.exits import Exit
+from ostraka_cli.common.process.signals import Received, Signals
+from ostraka_cli.verify import command as verify
+from ostraka_cli.verify.checks import Findings
+from ostraka_cli.verify.report import page
+from ostraka_cli.verify.summary import summarize
+from ostraka_cli.verify.timeline import Event, Timeline
+from ostraka_cli.verify.verifier import Verifier, prefixes_in
+from ostraka_cli.verify.workloads import Workloads
 from tests.cli.in_memory import in_memory
 
 
@@ -28,7 +28,7 @@ from tests.cli.in_memory import in_memory
 def shell(capfdbinary, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(verify, "Random", lambda: Random(1))
-    monkeypatch.setattr("ostraka._cli.verify.checks.EVIDENCE_MIN", 2)
+    monkeypatch.setattr("ostraka_cli.verify.checks.EVIDENCE_MIN", 2)
     with in_memory(capfdbinary) as started:
         yield started
 

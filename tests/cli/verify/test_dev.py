@@ -10,11 +10,11 @@ from random import Random
 
 import pytest
 
-from ostraka._cli.verify import faults
-from ostraka._cli.verify.checks import check_saved
-from ostraka._cli.verify.history import dump
-from ostraka._cli.verify.verifier import Options, Verifier
 from ostraka.testing import Cluster
+from ostraka_cli.verify import faults
+from ostraka_cli.verify.checks import check_saved
+from ostraka_cli.verify.history import dump
+from ostraka_cli.verify.verifier import Options, Verifier
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 def test_every_guarantee_holds_through_each_kind_of_fault(monkeypatch):
     monkeypatch.setattr(faults, "CALM_S", 0.2)
     monkeypatch.setattr(faults, "FAULT_S", 0.5)
-    monkeypatch.setattr("ostraka._cli.verify.checks.EVIDENCE_MIN", 1)
+    monkeypatch.setattr("ostraka_cli.verify.checks.EVIDENCE_MIN", 1)
 
     async def verify(cluster):
         def stop_when_done():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ostraka._cli.verify.history import Round, VersionedCall, without_possible_expiries
+from ostraka_cli.verify.history import Round, VersionedCall, without_possible_expiries
 
 
 @pytest.mark.parametrize(("renewed_s", "evidence"), [(3.0, {"a": 1, "b": 0}), (1.5, {"a": 1})])

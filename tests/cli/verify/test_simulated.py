@@ -9,14 +9,14 @@ from unittest.mock import patch
 import pytest
 
 from ostraka._aio.watches.watch import Watch
-from ostraka._cli.verify import verifier as module
-from ostraka._cli.verify.checks import GUARANTEES, check_saved
-from ostraka._cli.verify.history import dump
-from ostraka._cli.verify.verifier import Options, Verifier
 from ostraka.aio import Client
 from ostraka.errors import PermissionDenied, QuotaExceeded
 from ostraka.v1.access_pb2 import LOCK, READ, WRITE, AccessGrant
-from ostraka_server.calls.responses import ReplyBuilder
+from ostraka_cli.verify import verifier as module
+from ostraka_cli.verify.checks import GUARANTEES, check_saved
+from ostraka_cli.verify.history import dump
+from ostraka_cli.verify.verifier import Options, Verifier
+from ostraka_server.replica.calls.responses import ReplyBuilder
 from tests.simulation.mutants import committing, locking, snapshotting
 from tests.simulation.stack.helpers.access_setup import new_user, token_of, turn_on
 from tests.simulation.stack.helpers.upgrades import until_upgraded
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 def short_runs(monkeypatch):
     monkeypatch.setattr(module, "ROUND_S", 0.5)
     monkeypatch.setattr(module, "RECOVERY_S", 8.0)
-    monkeypatch.setattr("ostraka._cli.verify.checks.EVIDENCE_MIN", 3)
+    monkeypatch.setattr("ostraka_cli.verify.checks.EVIDENCE_MIN", 3)
 
 
 class Run:

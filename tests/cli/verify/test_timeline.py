@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from ostraka._cli.verify.timeline import EVENTS_MAX, INTERVALS_MAX, Timeline
 from ostraka.errors import NoLeader
+from ostraka_cli.verify.timeline import EVENTS_MAX, INTERVALS_MAX, Timeline
 
 
 @pytest.fixture

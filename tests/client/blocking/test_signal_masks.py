@@ -115,4 +115,4 @@ def test_every_module_that_starts_a_thread_blocks_its_signals():
                 yield "a thread's function is not wrapped with `thread_signals.blocking`"
 
     # The command line is an application, and handles its signals itself.
-    check_each([path for path in python_files("client") if "_cli" not in path.parts], violations)
+    check_each(python_files("client"), violations)

@@ -8,8 +8,8 @@ from ostraka.errors import Compacted
 from ostraka.txn import Count, Get, Put, Txn
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
+from tests.features.watches.watch_streams import ALL, Stream
 from tests.simulation.stack.simulator.cluster import Cluster, run
-from tests.watches.watch_streams import ALL, Stream
 
 pytestmark = pytest.mark.simulation
 

@@ -8,9 +8,9 @@ import pytest
 from ostraka._transport.connector import HANDSHAKE_PAUSE_MAX_S
 from ostraka._transport.grpc import GrpcTransport
 from ostraka._transport.tls import Tls
-from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
-from ostraka_server.tls.certificates import Certificates
+from ostraka_server.base import config
+from ostraka_server.base.tls.certificates import Certificates
 from tests.certificates import create_certs
 from tests.client.transport.name_server import NAME, NameServer
 from tests.client.transport.servers import HTTP_1, NOBODY, NODE, message_of, responding, started

@@ -17,14 +17,14 @@ from ostraka._transport.identity import OneCluster
 from ostraka._transport.statuses import original_status
 from ostraka._transport.tls import Tls
 from ostraka.errors import Status, from_wire
-from ostraka_server import config
 from ostraka_server.api.grpc.server import listen, new_server
-from ostraka_server.tls.certificates import Certificates
-from tests.api.grpc.echo import FAIL, UNARY, echo_server
+from ostraka_server.base import config
+from ostraka_server.base.tls.certificates import Certificates
 from tests.certificates import create_certs
 from tests.client.transport.name_server import NAME, NameServer
 from tests.client.transport.servers import HTTP_1, NODE, answered, error_of, message_of, responding, started
 from tests.rigs.clocks import FrozenClock
+from tests.server.api.grpc.echo import FAIL, UNARY, echo_server
 
 GRPC = {":status": "200", "content-type": "application/grpc"}
 RESPONSES = [

@@ -15,7 +15,7 @@ from ostraka._util.clock import BootClock
 from ostraka.errors import Status
 from ostraka_server.api.grpc import policy
 from ostraka_server.api.grpc import server as server_module
-from ostraka_server.config import Address, Limits
+from ostraka_server.base.config import Address, Limits
 from tests.client.transport.servers import answered, started
 
 BELOW_GRPC_DEFAULT_S = 45

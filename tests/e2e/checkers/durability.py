@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from ostraka_server.disk.log.format import ENTRY, HEADER_BYTES, Unreadable, unpack_header
-from ostraka_server.driver import codec
-from ostraka_server.paxos.messages import Accepted
-from ostraka_server.peers.frames import FrameReader
+from ostraka_server.replica.disk.log.format import ENTRY, HEADER_BYTES, Unreadable, unpack_header
+from ostraka_server.replica.driver import codec
+from ostraka_server.routing.peers.frames import FrameReader
+from ostraka_server.rules.paxos.messages import Accepted
 from tests.e2e.checkers.strace import Syscall
 
 

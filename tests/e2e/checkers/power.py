@@ -12,8 +12,8 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from tests.disk.log.memory import MemoryDirectory
 from tests.e2e.checkers.strace import NAMES, OTHERS, Syscall
+from tests.server.replica.disk.log.memory import MemoryDirectory
 
 SHARED_MEMORY = "-shm"
 """The suffix of SQLite's shared-memory file. It is never synced, and SQLite recreates it after a power loss."""

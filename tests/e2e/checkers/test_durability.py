@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka_server.disk.log.format import ENTRY, pack_header, pack_name
-from ostraka_server.driver import codec
-from ostraka_server.paxos.messages import Accepted
-from ostraka_server.peers import frames
-from ostraka_server.values import Ballot
+from ostraka_server.base.values import Ballot
+from ostraka_server.replica.disk.log.format import ENTRY, pack_header, pack_name
+from ostraka_server.replica.driver import codec
+from ostraka_server.routing.peers import frames
+from ostraka_server.rules.paxos.messages import Accepted
 from ostraka_server.wire.replica_pb2 import Frame
 from tests.e2e.checkers.durability import NodeTrace, too_early_accepts, too_early_replies
 from tests.e2e.checkers.strace import Syscall

@@ -7,7 +7,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from ostraka._cli.exits import Exit
+from ostraka_cli.common.exits import Exit
 from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import Cluster
 from tests.e2e.workloads.background_load import undisturbed

@@ -14,8 +14,8 @@ import grpc
 import pytest
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
-from ostraka._cli.app import ostraka
 from ostraka.testing import Cluster
+from ostraka_cli.app import ostraka
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.methods import _ALTERNATIVES
 from ostraka_server.wire import etcd_pb2 as etcd

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._cli.process.signals import SUSPENDING
+from ostraka_cli.common.process.signals import SUSPENDING
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.harness import Cluster, until
 from tests.e2e.member import KILL_WITH_PARENT, environment
@@ -38,7 +38,7 @@ import asyncio, signal, sys
 for name in "{names}".split():
     delattr(signal, name)
 del sys.argv[0]
-from ostraka._cli import main
+from ostraka_cli import main
 main()
 """
 """Runs `ostraka` without some attributes of the `signal` module, to select the code for other platforms."""

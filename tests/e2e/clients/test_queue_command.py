@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from ostraka._cli.exits import Exit
 from ostraka.testing import Cluster
+from ostraka_cli.common.exits import Exit
 from tests.e2e.member import environment
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -133,7 +133,7 @@ def test_decorated_and_typed_handlers_need_no_options(client, work, name):
 
 STUCK = """
 from concurrent.futures import ThreadPoolExecutor
-from ostraka._cli.work import runner
+from ostraka_cli.queues.work import runner
 from ostraka._aio.queue import worker
 worker.BLOCKED_S_MAX = runner.EXIT_S = 0.1
 executor = None

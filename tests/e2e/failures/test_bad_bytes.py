@@ -12,8 +12,8 @@ import pytest
 
 from ostraka.testing._devcluster.ports import HOST
 from ostraka.v1.cluster_pb2 import Node
-from ostraka_server.levels import HIGHEST, MINIMUM
-from ostraka_server.peers.frames import FRAME_BYTES_MAX, encode, header, seal
+from ostraka_server.base.levels import HIGHEST, MINIMUM
+from ostraka_server.routing.peers.frames import FRAME_BYTES_MAX, encode, header, seal
 from ostraka_server.wire.replica_pb2 import Frame, GroupReplica, Hello, Identity
 from tests.e2e.harness import CLUSTER, Cluster
 from tests.e2e.workloads.background_load import undisturbed

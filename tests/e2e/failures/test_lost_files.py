@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._cli.survey import survey
 from ostraka._protocol.health.verdict import verdict_of
 from ostraka.aio import Client
 from ostraka.errors import OutcomeUnknown, Overloaded, Retryable
-from ostraka_server.disk.files_in_use import INSPECTION_INTERVAL_S
-from tests.disk.tampering import TAMPERINGS, Noticed, Tampering, nothing
+from ostraka_cli.cluster.survey import survey
+from ostraka_server.replica.disk.files_in_use import INSPECTION_INTERVAL_S
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.harness import Cluster, running, until
 from tests.e2e.member import Member
+from tests.server.replica.disk.tampering import TAMPERINGS, Noticed, Tampering, nothing
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

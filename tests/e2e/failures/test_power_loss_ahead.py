@@ -33,13 +33,13 @@ import pathlib
 import threading
 import time
 
-from ostraka_server.driver import driver
+from ostraka_server.replica.driver import driver
 
 driver.SLOW_DISK_S = 3600.0  # The node must stay ahead, however long the test takes.
 
-from ostraka_server.disk.log import AcceptorLog
-from ostraka_server.epochs import SEAL_TAG, recovery_ballot
-from ostraka_server.hosting import disk_speed
+from ostraka_server.replica.disk.log import AcceptorLog
+from ostraka_server.rules.epochs import SEAL_TAG, recovery_ballot
+from ostraka_server.services.hosting import disk_speed
 from ostraka_server.wire.entry_pb2 import Entry
 
 disk_speed.SLOW_TOTAL_S = float("inf")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._cli.exits import Exit
+from ostraka_cli.common.exits import Exit
 from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import configured, until
 from tests.e2e.scenarios.membership import SETTINGS, Operator, exits_as_removed

@@ -8,11 +8,11 @@ from contextlib import closing
 
 import pytest
 
-from ostraka._cli.exits import Exit
-from ostraka_server.values import Row
-from tests import stored_rows
+from ostraka_cli.common.exits import Exit
+from ostraka_server.base.values import Row
 from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import running, until
+from tests.server import stored_rows
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

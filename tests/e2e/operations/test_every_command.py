@@ -13,8 +13,8 @@ from pathlib import Path
 import click
 import pytest
 
-from ostraka._cli.app import ostraka
 from ostraka.testing._devcluster.ports import HOST, reserved
+from ostraka_cli.app import ostraka
 from tests.e2e.commands import SECONDS_MAX
 from tests.e2e.foreground import endpoints, in_foreground
 from tests.e2e.member import KILL_WITH_PARENT, STOP_SECONDS_MAX, environment

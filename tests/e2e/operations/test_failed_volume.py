@@ -11,7 +11,7 @@ PROGRAM = """
 import contextlib, errno, os, sqlite3, sys, threading
 import ostraka
 from ostraka_server import __main__ as node, file_system
-from ostraka_server.config import Config
+from ostraka_server.base.config import Config
 
 def fail(*arguments, **options):
     if sys.argv[2] == "sqlite3.connect":

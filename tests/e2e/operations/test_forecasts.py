@@ -7,7 +7,7 @@ import pytest
 
 from ostraka.testing._devcluster.ports import reserved
 from tests.e2e.commands import OSTRAKA
-from tests.tls.organization import Organization
+from tests.server.base.tls.organization import Organization
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

@@ -3,14 +3,14 @@ from pathlib import Path
 
 import pytest
 
-from ostraka_server.config import Log
+from ostraka_server.base.config import Log
 from tests.e2e.scenarios.idle import idle
 
 BUSY_LOOP_SHARE = 0.25
 """This share of a core indicates a busy loop on any machine.
 
 The CPU time of a wake-up varies severalfold between machines, so the 5 % target is checked by `make soak`.
-`tests/node/test_idle_work.py` limits the number of wake-ups.
+`tests/server/node/test_idle_work.py` limits the number of wake-ups.
 """
 
 

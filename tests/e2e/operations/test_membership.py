@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from ostraka._cli.exits import Exit
+from ostraka_cli.common.exits import Exit
 from tests.e2e.checkers.history_check import prove
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.harness import configured

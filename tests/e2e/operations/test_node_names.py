@@ -14,7 +14,7 @@ from ostraka.errors import Status
 from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import HOST, Cluster, configured, until
 from tests.e2e.manual import block_with
-from tests.tls.organization import NODE_NAMES, Organization
+from tests.server.base.tls.organization import NODE_NAMES, Organization
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

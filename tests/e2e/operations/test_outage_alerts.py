@@ -13,14 +13,14 @@ import pytest
 from ostraka.backup.reader import BackupReader
 from ostraka.backup.restore import restore
 from ostraka.errors import ConnectionLost, OstrakaError, RestoreIncomplete
-from ostraka_server.disk.store import MemoryFactory
-from ostraka_server.metrics.registry import Metrics
+from ostraka_server.base.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
+from ostraka_server.replica.disk.store import MemoryFactory
 from ostraka_server.wire.policy_pb2 import Charter
 from tests.e2e import commands
 from tests.e2e.harness import tool
 from tests.e2e.tools.prometheus import OFFERED
-from tests.metrics.rendering import rendered
+from tests.server.base.metrics.rendering import rendered
 from tests.simulation.stack.checkers.observer import Watch
 from tests.simulation.stack.helpers.backups import before_each_step, restore_into, write_backup
 from tests.simulation.stack.simulator.cluster import Cluster, run

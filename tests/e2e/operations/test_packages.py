@@ -84,16 +84,16 @@ def served(directory: Path, node: Environment) -> Iterator[str]:
         yield endpoints(printed)
 
 
-def test_the_wheel_holds_the_two_packages_the_manual_the_licence_and_nothing_else(built: Built) -> None:
-    code = {name.partition("/")[2] for name in tracked("client", "server") if not name.endswith(".md")}
+def test_the_wheel_holds_the_three_packages_the_manual_the_licence_and_nothing_else(built: Built) -> None:
+    code = {name.partition("/")[2] for name in tracked("cli", "client", "server") if not name.endswith(".md")}
     info = f"ostraka-{VERSION}.dist-info"
     about = {f"{info}/{name}" for name in ("METADATA", "RECORD", "WHEEL", "entry_points.txt", "licenses/LICENSE")}
-    manual = {f"ostraka/_manual/{name}" for name in tracked(*MANUAL)}
+    manual = {f"ostraka_cli/_manual/{name}" for name in tracked(*MANUAL)}
     assert set(zipfile.ZipFile(built.wheel).namelist()) == code | manual | about
 
 
 def test_the_sdist_contains_the_sources_of_the_wheel(built: Built) -> None:
-    sources = tracked("client", "server", "proto", "README.md", "LICENSE", "pyproject.toml", *MANUAL)
+    sources = tracked("cli", "client", "server", "proto", "README.md", "LICENSE", "pyproject.toml", *MANUAL)
     with tarfile.open(built.sdist) as sdist:
         names = {name.partition("/")[2] for name in sdist.getnames()}
     assert names == sources | {".gitignore", "PKG-INFO"}

@@ -12,7 +12,7 @@ from ostraka.testing._devcluster.ports import HOST
 from tests.e2e.commands import run
 from tests.e2e.harness import GROUP, configured, tool, until
 from tests.e2e.tools.prometheus import OFFERED, prometheus
-from tests.node.exposed_metrics import exposed
+from tests.server.node.exposed_metrics import exposed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

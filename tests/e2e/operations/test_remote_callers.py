@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._cli.exits import Exit
+from ostraka_cli.common.exits import Exit
 from tests.e2e.commands import OSTRAKA, output, run
 from tests.e2e.harness import tool, until
 from tests.e2e.member import KILL_WITH_PARENT, environment

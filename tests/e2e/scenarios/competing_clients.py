@@ -15,11 +15,11 @@ from subprocess import CompletedProcess
 
 import grpc
 
-from ostraka._cli.exits import Exit
 from ostraka._protocol.etcd_prefix import DEFAULT_PREFIX
 from ostraka.errors import OstrakaError
 from ostraka.v1.exchange_pb2 import ExchangeRequest
 from ostraka.v1.watch_pb2 import WatchRequest
+from ostraka_cli.common.exits import Exit
 from ostraka_server.wire import etcd_pb2
 from tests.e2e.commands import OSTRAKA, run
 from tests.e2e.harness import Cluster, configured, until

@@ -9,7 +9,7 @@ import signal
 import sys
 from typing import Any
 
-from ostraka_server.gateway.shard_client import ShardClient
+from ostraka_server.routing.gateway.shard_client import ShardClient
 
 MOMENTS = tuple(f"{when} {step}" for step in ("stage", "commit", "resolve", "forget") for when in ("before", "after"))
 """The crash points of a transaction's coordinator."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from time import perf_counter
 
 from ostraka.aio import Client
-from ostraka_server.config.sections import Log, MiB
+from ostraka_server.base.config.sections import Log, MiB
 from tests.e2e.checkers.findings import Findings
 from tests.e2e.checkers.plateau import Plateau, medians_of_thirds
 from tests.e2e.harness import Cluster, running, until

@@ -13,7 +13,7 @@ import shutil
 from itertools import count
 from time import perf_counter
 
-from ostraka._cli.exits import Exit
+from ostraka_cli.common.exits import Exit
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.harness import configured, until
 from tests.e2e.scenarios.real_data import write_cities

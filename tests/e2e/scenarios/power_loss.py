@@ -18,13 +18,13 @@ from pathlib import Path
 from random import Random
 
 from ostraka.aio import Client
-from ostraka_server.config import Config
-from ostraka_server.disk.directory.data_directory import DataDirectory, cluster_id
-from ostraka_server.disk.directory.storage import FileStorage, open_log
-from ostraka_server.disk.log import AcceptorLog
-from ostraka_server.disk.store import Owner, Store
-from ostraka_server.gateway.routing import SHARDS
-from ostraka_server.paxos.formation import FormationStage
+from ostraka_server.base.config import Config
+from ostraka_server.replica.disk.directory.data_directory import DataDirectory, cluster_id
+from ostraka_server.replica.disk.directory.storage import FileStorage, open_log
+from ostraka_server.replica.disk.log import AcceptorLog
+from ostraka_server.replica.disk.store import Owner, Store
+from ostraka_server.routing.gateway.routing import SHARDS
+from ostraka_server.rules.paxos.formation import FormationStage
 from tests.e2e.checkers import strace
 from tests.e2e.checkers.durability import RecordName
 from tests.e2e.checkers.power import power_losses

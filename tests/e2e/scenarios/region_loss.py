@@ -10,9 +10,9 @@ from contextlib import suppress
 from itertools import count, pairwise
 from pathlib import Path
 
-from ostraka._cli.exits import Exit
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError
+from ostraka_cli.common.exits import Exit
 from tests.e2e.commands import OSTRAKA, output
 from tests.e2e.harness import Cluster, running, until
 from tests.e2e.manual import block_with

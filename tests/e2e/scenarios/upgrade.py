@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager
 from hashlib import sha256
 
 from ostraka._protocol.releases import RELEASES
-from ostraka_server.levels import HIGHEST
+from ostraka_server.base.levels import HIGHEST
 from tests.e2e.commands import output, run
 from tests.e2e.harness import configured, data_replica, until
 from tests.e2e.member import KILL_WITH_PARENT, environment

@@ -12,20 +12,20 @@ from typing import Any
 from ostraka._util.clock import Clock
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.calls import errors
-from ostraka_server.calls.call import Call
-from ostraka_server.config import Address, Config, Limits, Member
-from ostraka_server.coordination.txn.coordinator import Coordinator
-from ostraka_server.gateway.executor import LocalExecutor, Shortage
-from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.local import LocalReplicas
-from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, RoutingTable
-from ostraka_server.gateway.shard_client import Cancel, OnReply
-from ostraka_server.membership.roster import Roster
+from ostraka_server.base.config import Address, Config, Limits, Member
 from ostraka_server.node.node import open_gateway
-from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
-from ostraka_server.peers.admission.identities import first_directory, own_record
-from ostraka_server.shard.group import Group
+from ostraka_server.replica.calls import errors
+from ostraka_server.replica.calls.call import Call
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.coordination.txn.coordinator import Coordinator
+from ostraka_server.routing.gateway.executor import LocalExecutor, Shortage
+from ostraka_server.routing.gateway.gateway import Gateway
+from ostraka_server.routing.gateway.local import LocalReplicas
+from ostraka_server.routing.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, RoutingTable
+from ostraka_server.routing.gateway.shard_client import Cancel, OnReply
+from ostraka_server.routing.peers.admission.identities import first_directory, own_record
+from ostraka_server.rules.membership.roster import Roster
+from ostraka_server.rules.paxos.formation import Announcement, FormationStage, Identity
 
 IDENTITY = Identity("n1", tuple((group, 10 * group + 1) for group in SHARDS))
 FORMED = Announcement(IDENTITY, FormationStage.STARTED, (IDENTITY,))

@@ -5,12 +5,12 @@ from collections.abc import Callable, Mapping, Sequence
 from errno import EIO
 from random import Random
 
-from ostraka_server.disk.directory.disk_reserve import FreeSpace
-from ostraka_server.disk.files_in_use import FilesInUse
-from ostraka_server.disk.store import MemoryFactory
-from ostraka_server.paxos.formation import Announcement
-from tests.disk.log.memory import MemoryDirectory
+from ostraka_server.replica.disk.directory.disk_reserve import FreeSpace
+from ostraka_server.replica.disk.files_in_use import FilesInUse
+from ostraka_server.replica.disk.store import MemoryFactory
+from ostraka_server.rules.paxos.formation import Announcement
 from tests.rigs.node.base import CONFIG, FORMED
+from tests.server.replica.disk.log.memory import MemoryDirectory
 
 FREE = 5 << 30
 

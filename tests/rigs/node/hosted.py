@@ -4,12 +4,12 @@ import asyncio
 from dataclasses import replace
 from random import Random
 
-from ostraka_server.disk.directory.data_directory import cluster_id
-from ostraka_server.disk.directory.storage import open_log
-from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.levels import HIGHEST
-from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.base.levels import HIGHEST
+from ostraka_server.replica.disk.directory.data_directory import cluster_id
+from ostraka_server.replica.disk.directory.storage import open_log
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
+from ostraka_server.rules.membership.notices import NoticeBoard
+from ostraka_server.services.hosting.replicas import Replicas
 from tests.rigs.clocks import StoppedWall
 from tests.rigs.node.base import CONFIG as DEFAULTS
 from tests.rigs.node.base import FORMED, Node, executor_for, roster_of

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from ostraka.testing._devcluster.ports import HOST, reserved
 from ostraka.v1 import access_pb2 as access
 from ostraka.v1.cluster_pb2 import EnableEtcdRequest, InitRequest
-from ostraka_server.config import Address, Config, Member
+from ostraka_server.base.config import Address, Config, Member
 from ostraka_server.node.endpoints import MachinePorts
 from ostraka_server.node.node import Node
 from ostraka_server.node.surroundings import this_machine

@@ -13,33 +13,33 @@ from ostraka._util.clock import SystemWallClock
 from ostraka.v1.access_pb2 import Token, User
 from ostraka.v1.cluster_pb2 import CallSample
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.access.audit import AuditLog
-from ostraka_server.access.policy import Policy
 from ostraka_server.api.grpc.interceptor import MethodStats
 from ostraka_server.api.v1.exchange_service import ExchangeService
-from ostraka_server.calls.unsent import UnsentResponses
-from ostraka_server.cluster.control_plane import ControlPlane
-from ostraka_server.config import Address, Limits
-from ostraka_server.metrics.registry import Metrics
+from ostraka_server.base.config import Address, Limits
+from ostraka_server.base.metrics.registry import Metrics
+from ostraka_server.base.tls.certificates import Certificates
 from ostraka_server.node import metric_definitions
-from ostraka_server.peers.admission.handshake import Handshake
-from ostraka_server.peers.clock_offsets import ClockOffsets
-from ostraka_server.peers.connection import Handler
-from ostraka_server.peers.connections import Peers
-from ostraka_server.peers.links import Links
-from ostraka_server.quotas.keeper import QuotaKeeper
-from ostraka_server.status.node_status import NodeStatus
-from ostraka_server.status.reporter import Reporter
-from ostraka_server.status.serving import Serving
-from ostraka_server.tls.certificates import Certificates
+from ostraka_server.replica.calls.unsent import UnsentResponses
+from ostraka_server.routing.peers.admission.handshake import Handshake
+from ostraka_server.routing.peers.clock_offsets import ClockOffsets
+from ostraka_server.routing.peers.connection import Handler
+from ostraka_server.routing.peers.connections import Peers
+from ostraka_server.routing.peers.links import Links
+from ostraka_server.services.access.audit import AuditLog
+from ostraka_server.services.access.policy import Policy
+from ostraka_server.services.cluster.control_plane import ControlPlane
+from ostraka_server.services.quotas.keeper import QuotaKeeper
+from ostraka_server.services.status.node_status import NodeStatus
+from ostraka_server.services.status.reporter import Reporter
+from ostraka_server.services.status.serving import Serving
 from ostraka_server.wire.replica_pb2 import Report
-from tests.api.loads import SteadyLoad
-from tests.metrics.rendering import rendered
 from tests.rigs.clocks import ManualClock
 from tests.rigs.node.base import CONFIG, executor_for
 from tests.rigs.node.disk import Disk
 from tests.rigs.node.hosted import HostedNode
 from tests.rigs.transport.recording import Wire
+from tests.server.api.loads import SteadyLoad
+from tests.server.base.metrics.rendering import rendered
 
 SYNC_S = 0.003
 """How far each job of the disk advances the clock."""

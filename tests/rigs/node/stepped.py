@@ -12,20 +12,20 @@ from math import inf
 import pytest
 
 from ostraka._util.clock import Clock
-from ostraka_server.calls.responses import ReplyBuilder
-from ostraka_server.config import Limits
-from ostraka_server.gateway.executor import Shortage
-from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.routing import SHARDS
-from ostraka_server.levels import HIGHEST
-from ostraka_server.paxos import Durable, PaxosConfig
-from ostraka_server.paxos.messages import Heartbeat
-from ostraka_server.shard.group import Group
-from ostraka_server.values import Ballot
-from tests.machine.bases import DictBase
+from ostraka_server.base.config import Limits
+from ostraka_server.base.levels import HIGHEST
+from ostraka_server.base.values import Ballot
+from ostraka_server.replica.calls.responses import ReplyBuilder
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.gateway.executor import Shortage
+from ostraka_server.routing.gateway.gateway import Gateway
+from ostraka_server.routing.gateway.routing import SHARDS
+from ostraka_server.rules.paxos import Durable, PaxosConfig
+from ostraka_server.rules.paxos.messages import Heartbeat
 from tests.rigs.clocks import ManualClock, VirtualClock
 from tests.rigs.node.base import Node, connect, executor_for, hosting
-from tests.shard.script import RecordingHost, Script, new_group
+from tests.server.replica.shard.script import RecordingHost, Script, new_group
+from tests.server.rules.machine.bases import DictBase
 
 LIMITS = Limits(calls_in_flight_max=3, default_timeout_ms=2000, timeout_ms_max=4000)
 """The limits of a `ScriptedNode`, which are low enough for a test to reach."""

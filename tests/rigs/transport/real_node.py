@@ -15,9 +15,9 @@ from ostraka.v1 import cluster_pb2, queue_pb2
 from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka.v1.exchange_pb2 import Error, ExchangeRequest, ExchangeResponse, Reply
 from ostraka_server.api.v1.queue_service import QueueService
-from ostraka_server.levels import HIGHEST
-from ostraka_server.queues.clients import LocalClients
-from ostraka_server.queues.queues import Queues
+from ostraka_server.base.levels import HIGHEST
+from ostraka_server.services.queues.clients import LocalClients
+from ostraka_server.services.queues.queues import Queues
 from tests.rigs.node.stepped import SteppedNode
 from tests.rigs.transport.cluster import FakeStream, client_of
 

@@ -3,11 +3,11 @@
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.access.freshness import Freshness
-from ostraka_server.access.guard import ClientCaller
-from ostraka_server.access.policy import Policy
-from ostraka_server.access.principal import Principal
-from ostraka_server.access.source import PolicySource
+from ostraka_server.services.access.freshness import Freshness
+from ostraka_server.services.access.guard import ClientCaller
+from ostraka_server.services.access.policy import Policy
+from ostraka_server.services.access.principal import Principal
+from ostraka_server.services.access.source import PolicySource
 from tests.simulation.mutants.mutant import Patches
 
 

@@ -6,15 +6,15 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.paxos import epoch, replica
-from ostraka_server.paxos.acceptor import Acceptor
-from ostraka_server.paxos.adoption import adopt, open_slots
-from ostraka_server.paxos.leadership import Leadership
-from ostraka_server.paxos.messages import Accept, Accepted, Message, Promise
-from ostraka_server.paxos.quorum import majority
-from ostraka_server.paxos.ready import Ready
-from ostraka_server.paxos.replica import Replica
-from ostraka_server.values import NO_OP, Ballot
+from ostraka_server.base.values import NO_OP, Ballot
+from ostraka_server.rules.paxos import epoch, replica
+from ostraka_server.rules.paxos.acceptor import Acceptor
+from ostraka_server.rules.paxos.adoption import adopt, open_slots
+from ostraka_server.rules.paxos.leadership import Leadership
+from ostraka_server.rules.paxos.messages import Accept, Accepted, Message, Promise
+from ostraka_server.rules.paxos.quorum import majority
+from ostraka_server.rules.paxos.ready import Ready
+from ostraka_server.rules.paxos.replica import Replica
 from tests.simulation.mutants.mutant import WAKES_AT, Function, Patches, method, sleeping
 
 

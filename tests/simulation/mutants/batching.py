@@ -5,8 +5,8 @@ from unittest.mock import patch
 
 from ostraka.v1.kv_pb2 import Operation
 from ostraka.v1.transaction_pb2 import Staged
-from ostraka_server.machine.txn import participant
-from ostraka_server.machine.txn.staging import Stage
+from ostraka_server.rules.machine.txn import participant
+from ostraka_server.rules.machine.txn.staging import Stage
 from tests.simulation.mutants.mutant import Patches
 
 

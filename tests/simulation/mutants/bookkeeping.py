@@ -13,11 +13,11 @@ from ostraka._transport.connection import Connection
 from ostraka.errors import OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.api.v1.exchange_service import _ExchangeStream
-from ostraka_server.calls.call import Call
-from ostraka_server.calls.unsent import ResponseBacklog
-from ostraka_server.gateway.pacing import Pacer
-from ostraka_server.machine.sessions import Sessions
-from ostraka_server.shard.reads.read_index import PendingReads
+from ostraka_server.replica.calls.call import Call
+from ostraka_server.replica.calls.unsent import ResponseBacklog
+from ostraka_server.replica.shard.reads.read_index import PendingReads
+from ostraka_server.routing.gateway.pacing import Pacer
+from ostraka_server.rules.machine.sessions import Sessions
 from tests.simulation.mutants.mutant import Patches
 from tests.simulation.mutants.retrying import WAKES_AFTER_USES, after_doubts
 

@@ -8,22 +8,22 @@ from unittest.mock import patch
 from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest, ResolveRequest, Staged, StageRequest
-from ostraka_server.calls.call import Call
-from ostraka_server.commands.results import Rejected
-from ostraka_server.coordination.scatter import Slice
-from ostraka_server.coordination.txn import resolver
-from ostraka_server.coordination.txn.resolver import TxnResolver
-from ostraka_server.coordination.txn.shared_reads import SharedReads
-from ostraka_server.machine import Machine
-from ostraka_server.machine.claims import Claim, Claims
-from ostraka_server.machine.mvcc.stepwise import Steps
-from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.txn.evaluation import apply_staged
-from ostraka_server.machine.txn.participant import Applied, Participant
-from ostraka_server.machine.txn.staging import Stage, Staging
-from ostraka_server.machine.txn.workspace import Workspace
-from ostraka_server.shard.waits import claim_waits
-from ostraka_server.shard.waits.claim_waits import ClaimWaits
+from ostraka_server.replica.calls.call import Call
+from ostraka_server.replica.shard.waits import claim_waits
+from ostraka_server.replica.shard.waits.claim_waits import ClaimWaits
+from ostraka_server.routing.coordination.scatter import Slice
+from ostraka_server.routing.coordination.txn import resolver
+from ostraka_server.routing.coordination.txn.resolver import TxnResolver
+from ostraka_server.routing.coordination.txn.shared_reads import SharedReads
+from ostraka_server.rules.commands.results import Rejected
+from ostraka_server.rules.machine import Machine
+from ostraka_server.rules.machine.claims import Claim, Claims
+from ostraka_server.rules.machine.mvcc.stepwise import Steps
+from ostraka_server.rules.machine.state_digest import StateDigest
+from ostraka_server.rules.machine.txn.evaluation import apply_staged
+from ostraka_server.rules.machine.txn.participant import Applied, Participant
+from ostraka_server.rules.machine.txn.staging import Stage, Staging
+from ostraka_server.rules.machine.txn.workspace import Workspace
 from tests.simulation.mutants.mutant import WAKES_AT, Patches
 
 

@@ -7,8 +7,8 @@ from unittest.mock import patch
 from ostraka._aio.transactions.write_buffer import WriteBuffer
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Operation
-from ostraka_server.machine import machine, sessions
-from ostraka_server.machine.txn import evaluation, participant
+from ostraka_server.rules.machine import machine, sessions
+from ostraka_server.rules.machine.txn import evaluation, participant
 from tests.simulation.mutants.mutant import Patches
 
 

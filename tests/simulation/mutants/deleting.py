@@ -4,14 +4,14 @@ from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from unittest.mock import patch
 
-from ostraka_server.disk.log import AcceptorLog, RecoveredGroup
-from ostraka_server.hosting import child_shards, replicas, tombstones
-from ostraka_server.hosting.assignments import Assignments
-from ostraka_server.hosting.child_shards import POLL_S, ChildShards
-from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.hosting.mover import Mover
-from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.machine import ChildShard
+from ostraka_server.replica.disk.log import AcceptorLog, RecoveredGroup
+from ostraka_server.rules.machine import ChildShard
+from ostraka_server.services.hosting import child_shards, replicas, tombstones
+from ostraka_server.services.hosting.assignments import Assignments
+from ostraka_server.services.hosting.child_shards import POLL_S, ChildShards
+from ostraka_server.services.hosting.hosted_group import HostedGroup
+from ostraka_server.services.hosting.mover import Mover
+from ostraka_server.services.hosting.replicas import Replicas
 from ostraka_server.wire.membership_pb2 import Notice
 from tests.simulation.mutants.mutant import Patches
 

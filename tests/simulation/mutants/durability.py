@@ -3,12 +3,12 @@
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.paxos.acceptor import Acceptor
-from ostraka_server.paxos.leadership import Leadership
-from ostraka_server.paxos.messages import Accept, Message
-from ostraka_server.paxos.ready import Ready
-from ostraka_server.paxos.replica import Replica
-from ostraka_server.values import Ballot
+from ostraka_server.base.values import Ballot
+from ostraka_server.rules.paxos.acceptor import Acceptor
+from ostraka_server.rules.paxos.leadership import Leadership
+from ostraka_server.rules.paxos.messages import Accept, Message
+from ostraka_server.rules.paxos.ready import Ready
+from ostraka_server.rules.paxos.replica import Replica
 from tests.simulation.mutants.mutant import Patches, method
 from tests.simulation.protocol import watch
 

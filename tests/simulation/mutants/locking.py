@@ -6,13 +6,13 @@ from unittest.mock import patch
 from ostraka._core.calls.batcher import Batcher
 from ostraka._core.leases.validity import Validity
 from ostraka._protocol.priorities import Priority
-from ostraka_server.machine.lease.lessor import Lessor
-from ostraka_server.machine.lease.locks import Lock, Locks
-from ostraka_server.shard.proposals import PendingWrites
-from ostraka_server.shard.waits.early_renewals import EarlyRenewals
-from ostraka_server.shard.waits.lease_clock import LeaseClock
-from ostraka_server.shard.waits.lease_expiry import LeaseExpiry
-from ostraka_server.shard.waits.renewal_delay import DELAY_MAX_S, RenewalDelay
+from ostraka_server.replica.shard.proposals import PendingWrites
+from ostraka_server.replica.shard.waits.early_renewals import EarlyRenewals
+from ostraka_server.replica.shard.waits.lease_clock import LeaseClock
+from ostraka_server.replica.shard.waits.lease_expiry import LeaseExpiry
+from ostraka_server.replica.shard.waits.renewal_delay import DELAY_MAX_S, RenewalDelay
+from ostraka_server.rules.machine.lease.lessor import Lessor
+from ostraka_server.rules.machine.lease.locks import Lock, Locks
 
 WAKES_AT_MS = 5000
 """The group time at which a bug becomes active. Unit tests rarely reach it."""

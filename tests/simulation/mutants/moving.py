@@ -6,19 +6,19 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.cluster import placer
-from ostraka_server.epochs import Configuration
-from ostraka_server.gateway.routing import SHARDS
-from ostraka_server.hosting.child_shards import ChildShards
-from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.hosting.mover import DecidedSlots, Mover
-from ostraka_server.hosting.node_parts import Descriptor, NodeParts
-from ostraka_server.hosting.reconciler import Reconciler
-from ostraka_server.membership.directory import NodeId, NodeRecord, State
-from ostraka_server.peers.admission.standing import Standing
-from ostraka_server.placement.moves import due_removals
-from ostraka_server.placement.view import View
-from ostraka_server.shard.group import Group
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.gateway.routing import SHARDS
+from ostraka_server.routing.peers.admission.standing import Standing
+from ostraka_server.rules.epochs import Configuration
+from ostraka_server.rules.membership.directory import NodeId, NodeRecord, State
+from ostraka_server.rules.placement.moves import due_removals
+from ostraka_server.rules.placement.view import View
+from ostraka_server.services.cluster import placer
+from ostraka_server.services.hosting.child_shards import ChildShards
+from ostraka_server.services.hosting.hosted_group import HostedGroup
+from ostraka_server.services.hosting.mover import DecidedSlots, Mover
+from ostraka_server.services.hosting.node_parts import Descriptor, NodeParts
+from ostraka_server.services.hosting.reconciler import Reconciler
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 from tests.simulation.mutants.mutant import Patches
 

@@ -6,22 +6,22 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.calls.call import Call
-from ostraka_server.cluster.upgrade import Upgrade
-from ostraka_server.config import Config
-from ostraka_server.disk.directory.rollback_guard import RollbackGuard
-from ostraka_server.disk.directory.storage import Storage, open_log
-from ostraka_server.disk.log import AcceptorLog, RecoveredGroup
-from ostraka_server.disk.store import Store
-from ostraka_server.disk.store.snapshot import Image, MemoryImage
-from ostraka_server.hosting import replicas
-from ostraka_server.levels import HIGHEST
-from ostraka_server.machine import Machine
-from ostraka_server.peers.admission.member_levels import SupportedLevel
-from ostraka_server.shard.group import Group
-from ostraka_server.shard.group_calls import GroupCalls
-from ostraka_server.shard.snapshots.installer import Installer
-from ostraka_server.values import NO_BALLOT
+from ostraka_server.base.config import Config
+from ostraka_server.base.levels import HIGHEST
+from ostraka_server.base.values import NO_BALLOT
+from ostraka_server.replica.calls.call import Call
+from ostraka_server.replica.disk.directory.rollback_guard import RollbackGuard
+from ostraka_server.replica.disk.directory.storage import Storage, open_log
+from ostraka_server.replica.disk.log import AcceptorLog, RecoveredGroup
+from ostraka_server.replica.disk.store import Store
+from ostraka_server.replica.disk.store.snapshot import Image, MemoryImage
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.replica.shard.group_calls import GroupCalls
+from ostraka_server.replica.shard.snapshots.installer import Installer
+from ostraka_server.routing.peers.admission.member_levels import SupportedLevel
+from ostraka_server.rules.machine import Machine
+from ostraka_server.services.cluster.upgrade import Upgrade
+from ostraka_server.services.hosting import replicas
 from tests.simulation.mutants.mutant import WAKES_AT, Patches, decided_through, method
 
 EARLIER = 25

@@ -5,10 +5,10 @@ from unittest.mock import patch
 
 from ostraka._protocol.feed.cursor import Cursor
 from ostraka._protocol.feed.ordered import OrderedFeed
-from ostraka_server.calls import change_order
-from ostraka_server.calls.call import Call
-from ostraka_server.machine.mvcc.stamps import Stamps, origin_of
-from ostraka_server.shard.proposals import Proposer
+from ostraka_server.replica.calls import change_order
+from ostraka_server.replica.calls.call import Call
+from ostraka_server.replica.shard.proposals import Proposer
+from ostraka_server.rules.machine.mvcc.stamps import Stamps, origin_of
 from tests.simulation.mutants.mutant import Patches
 
 

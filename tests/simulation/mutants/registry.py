@@ -7,7 +7,7 @@ too, so that an external checker has to detect the bug.
 from collections.abc import Callable
 from dataclasses import replace
 
-from ostraka_server.paxos.messages import Accepted, Prepare, Promise
+from ostraka_server.rules.paxos.messages import Accepted, Prepare, Promise
 from tests.simulation.faults import Fault
 from tests.simulation.mutants import (
     admitting,

@@ -8,9 +8,9 @@ from ostraka._core.calls.writer import Writer
 from ostraka.errors import Aborted, OutcomeUnknown
 from ostraka.v1.common_pb2 import RESERVED
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.shard.reservations.memory import ReservedMemory
-from ostraka_server.shard.reservations.queues import Place, ReservationQueues
-from ostraka_server.shard.reservations.reservations import Reservations
+from ostraka_server.replica.shard.reservations.memory import ReservedMemory
+from ostraka_server.replica.shard.reservations.queues import Place, ReservationQueues
+from ostraka_server.replica.shard.reservations.reservations import Reservations
 from tests.simulation.mutants.mutant import Patches
 
 

@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 from ostraka._core.calls.writer import Writer
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.machine.sessions import Session, Sessions
+from ostraka_server.rules.machine.sessions import Session, Sessions
 from tests.simulation.mutants.mutant import Patches
 
 WAKES_AFTER_DOUBTS = 5

@@ -5,14 +5,14 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.driver.driver import Driver
-from ostraka_server.hosting import replicas
-from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.paxos import Ready, Replica
-from ostraka_server.paxos.messages import Accept, Accepted, Heartbeat, Send
-from ostraka_server.shard.applier import Applier
-from ostraka_server.shard.group import Group
-from ostraka_server.shard.running_ahead import AheadStepper
+from ostraka_server.replica.driver.driver import Driver
+from ostraka_server.replica.shard.applier import Applier
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.replica.shard.running_ahead import AheadStepper
+from ostraka_server.rules.paxos import Ready, Replica
+from ostraka_server.rules.paxos.messages import Accept, Accepted, Heartbeat, Send
+from ostraka_server.services.hosting import replicas
+from ostraka_server.services.hosting.hosted_group import HostedGroup
 from ostraka_server.wire.membership_pb2 import Notice
 from tests.simulation.mutants.mutant import Patches
 

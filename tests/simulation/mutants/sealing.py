@@ -5,15 +5,15 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.epochs import Configuration, ends_epoch, next_configuration
-from ostraka_server.paxos import acceptor, epoch, leadership, replica
-from ostraka_server.paxos.acceptor import Acceptor
-from ostraka_server.paxos.epoch import Epoch
-from ostraka_server.paxos.leadership import Leadership
-from ostraka_server.paxos.messages import Fetch, HeartbeatAck, Message, Probe
-from ostraka_server.paxos.ready import Ready
-from ostraka_server.paxos.replica import Replica
-from ostraka_server.values import Ballot, Entry
+from ostraka_server.base.values import Ballot, Entry
+from ostraka_server.rules.epochs import Configuration, ends_epoch, next_configuration
+from ostraka_server.rules.paxos import acceptor, epoch, leadership, replica
+from ostraka_server.rules.paxos.acceptor import Acceptor
+from ostraka_server.rules.paxos.epoch import Epoch
+from ostraka_server.rules.paxos.leadership import Leadership
+from ostraka_server.rules.paxos.messages import Fetch, HeartbeatAck, Message, Probe
+from ostraka_server.rules.paxos.ready import Ready
+from ostraka_server.rules.paxos.replica import Replica
 from tests.simulation.mutants.mutant import Patches
 
 # Invariant 11: an epoch decides nothing above its seal

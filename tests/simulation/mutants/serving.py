@@ -5,12 +5,12 @@ from unittest.mock import patch
 
 from ostraka._core.routing.nodes import Nodes
 from ostraka.balancing import Endpoint
-from ostraka_server.paxos.leadership import Leadership
-from ostraka_server.paxos.messages import Heartbeat
-from ostraka_server.paxos.reads import ReadRound, ReadRounds
-from ostraka_server.paxos.ready import Ready
-from ostraka_server.paxos.replica import Replica
-from ostraka_server.shard.reads.read_index import OutgoingRequests
+from ostraka_server.replica.shard.reads.read_index import OutgoingRequests
+from ostraka_server.rules.paxos.leadership import Leadership
+from ostraka_server.rules.paxos.messages import Heartbeat
+from ostraka_server.rules.paxos.reads import ReadRound, ReadRounds
+from ostraka_server.rules.paxos.ready import Ready
+from ostraka_server.rules.paxos.replica import Replica
 from tests.simulation.mutants.mutant import Patches, method, sleeping
 
 WAKES_AFTER_READS = 600

@@ -8,10 +8,10 @@ from ostraka._core.routing.seen_time import SeenTime
 from ostraka._protocol.feed.feed import Feed
 from ostraka._protocol.feed.ordered import SnapshotFeed
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.coordination import cuts
-from ostraka_server.gateway.shard_client import ShardClient
-from ostraka_server.machine.mvcc.stamps import Stamps
-from ostraka_server.machine.mvcc.timeline import Timeline
+from ostraka_server.routing.coordination import cuts
+from ostraka_server.routing.gateway.shard_client import ShardClient
+from ostraka_server.rules.machine.mvcc.stamps import Stamps
+from ostraka_server.rules.machine.mvcc.timeline import Timeline
 from tests.simulation.mutants.mutant import Patches
 
 

@@ -6,16 +6,16 @@ from unittest.mock import patch
 
 from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.kv_pb2 import RangeRequest
-from ostraka_server.commands.results import Rejected
-from ostraka_server.coordination import ranges
-from ostraka_server.coordination.scatter import Scatter
-from ostraka_server.disk.store import ChildCopy, child_copy
-from ostraka_server.hosting.child_shards import ChildShards
-from ostraka_server.hosting.replica_splits import ReplicaSplits
-from ostraka_server.machine import ChildShard, KeyRange, Machine
-from ostraka_server.machine.sessions import Sessions
-from ostraka_server.shard.checkpoint.flusher import Flusher
-from ostraka_server.values import Delta
+from ostraka_server.base.values import Delta
+from ostraka_server.replica.disk.store import ChildCopy, child_copy
+from ostraka_server.replica.shard.checkpoint.flusher import Flusher
+from ostraka_server.routing.coordination import ranges
+from ostraka_server.routing.coordination.scatter import Scatter
+from ostraka_server.rules.commands.results import Rejected
+from ostraka_server.rules.machine import ChildShard, KeyRange, Machine
+from ostraka_server.rules.machine.sessions import Sessions
+from ostraka_server.services.hosting.child_shards import ChildShards
+from ostraka_server.services.hosting.replica_splits import ReplicaSplits
 from tests.simulation.mutants.mutant import WAKES_AT, Patches, method
 
 

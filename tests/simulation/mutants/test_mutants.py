@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka_server.paxos.replica import Replica
+from ostraka_server.rules.paxos.replica import Replica
 from tests.simulation.mutants.hunt import CRASHES_MAX, Kill
 from tests.simulation.mutants.registry import MUTANTS, PENDING
 from tests.simulation.mutants.score import GOALS, Verdict, judge, published, render

@@ -3,8 +3,8 @@
 import sqlite3
 from unittest.mock import patch
 
-from ostraka_server.disk.store import key_index, sweeping
-from ostraka_server.disk.store.layout import Ledger
+from ostraka_server.replica.disk.store import key_index, sweeping
+from ostraka_server.replica.disk.store.layout import Ledger
 from tests.simulation.mutants.mutant import Patches
 
 

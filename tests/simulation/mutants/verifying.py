@@ -2,10 +2,10 @@
 
 from unittest.mock import patch
 
-from ostraka_server.paxos import Replica
-from ostraka_server.shard.group import Group
-from ostraka_server.shard.stepper import Stepper
-from ostraka_server.shard.store_state import StoreState
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.replica.shard.stepper import Stepper
+from ostraka_server.replica.shard.store_state import StoreState
+from ostraka_server.rules.paxos import Replica
 from tests.simulation.mutants.mutant import Patches
 
 

@@ -12,17 +12,17 @@ from ostraka._protocol.position import Position
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
-from ostraka_server.calls import responses
-from ostraka_server.gateway.feeds import feed
-from ostraka_server.gateway.feeds.coverage import Coverage
-from ostraka_server.gateway.feeds.inbox import Inbox
-from ostraka_server.machine import ChangePage, ChangeQuery, Machine
-from ostraka_server.machine.mvcc import change_scan
-from ostraka_server.machine.mvcc.layers import Layers
-from ostraka_server.shard.group import Group
-from ostraka_server.shard.watches import replay, watches
-from ostraka_server.shard.watches.buffer import ChangeBuffer, ChangeBuffers
-from ostraka_server.shard.watches.watches import Watches
+from ostraka_server.replica.calls import responses
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.replica.shard.watches import replay, watches
+from ostraka_server.replica.shard.watches.buffer import ChangeBuffer, ChangeBuffers
+from ostraka_server.replica.shard.watches.watches import Watches
+from ostraka_server.routing.gateway.feeds import feed
+from ostraka_server.routing.gateway.feeds.coverage import Coverage
+from ostraka_server.routing.gateway.feeds.inbox import Inbox
+from ostraka_server.rules.machine import ChangePage, ChangeQuery, Machine
+from ostraka_server.rules.machine.mvcc import change_scan
+from ostraka_server.rules.machine.mvcc.layers import Layers
 from tests.simulation.mutants.mutant import Patches
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from ostraka_server.paxos.messages import Accept, Accepted, HeartbeatAck, Message, Prepare, Promise, Send
+from ostraka_server.rules.paxos.messages import Accept, Accepted, HeartbeatAck, Message, Prepare, Promise, Send
 from tests.simulation.agreement import Agreement
 from tests.simulation.violation import Violation
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from enum import Enum
 from random import Random
 
-from ostraka_server.epochs import ends_epoch
-from ostraka_server.paxos import Durable
-from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
+from ostraka_server.base.values import NO_BALLOT, Ballot, Entry, Faulty
+from ostraka_server.rules.epochs import ends_epoch
+from ostraka_server.rules.paxos import Durable
 from tests.simulation.protocol.machine import Snapshot
 
 

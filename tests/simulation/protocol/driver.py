@@ -12,11 +12,11 @@ from functools import partial
 from math import inf
 from random import Random
 
-from ostraka_server.driver.driver import LATE_DISK_S
-from ostraka_server.epochs import FIRST_EPOCH, ends_epoch
-from ostraka_server.paxos import Ready, Replica, ServeDecided
-from ostraka_server.paxos.messages import Decided, Send
-from ostraka_server.values import Entry
+from ostraka_server.base.values import Entry
+from ostraka_server.replica.driver.driver import LATE_DISK_S
+from ostraka_server.rules.epochs import FIRST_EPOCH, ends_epoch
+from ostraka_server.rules.paxos import Ready, Replica, ServeDecided
+from ostraka_server.rules.paxos.messages import Decided, Send
 from tests.simulation.clock import NANOSECOND, Clock
 from tests.simulation.faults import Fault
 from tests.simulation.inbox import Inbox

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from ostraka_server.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck
-from ostraka_server.values import Ballot
+from ostraka_server.base.values import Ballot
+from ostraka_server.rules.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck
 from tests.simulation.protocol.machine import Packet
 
 

@@ -2,9 +2,9 @@
 
 from typing import NamedTuple
 
-from ostraka_server.epochs import FIRST_EPOCH, Configuration, next_configuration
-from ostraka_server.paxos.messages import Message
-from ostraka_server.values import Ballot
+from ostraka_server.base.values import Ballot
+from ostraka_server.rules.epochs import FIRST_EPOCH, Configuration, next_configuration
+from ostraka_server.rules.paxos.messages import Message
 from tests.simulation.execution import EMPTY_DIGEST, next_digest
 
 

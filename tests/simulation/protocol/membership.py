@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from random import Random
 
-from ostraka_server.epochs import encode_seal
+from ostraka_server.rules.epochs import encode_seal
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.simulation.faults import Fault
 from tests.simulation.protocol.driver import Life

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from random import Random
 
-from ostraka_server.paxos import PaxosConfig
+from ostraka_server.rules.paxos import PaxosConfig
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions, draw_conditions
 from tests.simulation.plan import Plan, draw_faults, draw_injections

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ostraka_server.paxos.replica import Replica
+from ostraka_server.rules.paxos.replica import Replica
 from tests.simulation.faults import Fault
 from tests.simulation.protocol.plan import draw
 from tests.simulation.protocol.tier import ProtocolTier

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from ostraka_server.epochs import SEAL_TAG
-from ostraka_server.paxos.messages import Accept, Decided, Nack, Promise, Send, TakeOver
-from ostraka_server.values import Ballot, Entry
+from ostraka_server.base.values import Ballot, Entry
+from ostraka_server.rules.epochs import SEAL_TAG
+from ostraka_server.rules.paxos.messages import Accept, Decided, Nack, Promise, Send, TakeOver
 from tests.simulation.agreement import Agreement
 from tests.simulation.execution import Execution
 from tests.simulation.faults import Fault

@@ -12,15 +12,15 @@ from ostraka._util.waiting import until
 from ostraka.errors import Status
 from ostraka.v1.access_pb2 import ACCESS_ON, Password
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.etcd_accounts import ALL_KEYS, CHANGE_ACCOUNTS, AccountError, etcd_role, etcd_user
-from ostraka_server.access.guard import ClientCaller, Guard, client_caller
-from ostraka_server.access.policy import ETCD_ROOT
-from ostraka_server.access.sentences import of_etcd_change
-from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.api.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, needs_admin
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.members import Members
-from ostraka_server.calls.errors import RequestFailed, as_reply
+from ostraka_server.replica.calls.errors import RequestFailed, as_reply
+from ostraka_server.services.access.etcd_accounts import ALL_KEYS, CHANGE_ACCOUNTS, AccountError, etcd_role, etcd_user
+from ostraka_server.services.access.guard import ClientCaller, Guard, client_caller
+from ostraka_server.services.access.policy import ETCD_ROOT
+from ostraka_server.services.access.sentences import of_etcd_change
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest as Change
 from ostraka_server.wire.policy_pb2 import ChangeAccountsResponse, EtcdGrant

@@ -15,16 +15,16 @@ from typing import Any, Final
 from ostraka._util.waiting import until
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.guard import client_caller
-from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.api.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, member_id
 from ostraka_server.api.etcd.members import Members
-from ostraka_server.calls.errors import as_reply
-from ostraka_server.cluster.etcd import SET_ALARM
-from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.membership.notices import NoticeBoard
-from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.replica.calls.errors import as_reply
+from ostraka_server.routing.gateway.routing import SYSTEM_GROUP
+from ostraka_server.rules.membership.notices import NoticeBoard
+from ostraka_server.services.access.guard import client_caller
+from ostraka_server.services.cluster.etcd import SET_ALARM
+from ostraka_server.services.status.node_status import NodeStatus
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 

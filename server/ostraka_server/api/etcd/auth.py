@@ -4,12 +4,12 @@ from collections.abc import Iterable
 from typing import Final
 
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON
-from ostraka_server.access.credentials import SCHEME
-from ostraka_server.access.guard import ClientCaller, Guard, client_caller
 from ostraka_server.api.etcd.accounts import translated_errors
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.members import Members
+from ostraka_server.services.access.credentials import SCHEME
+from ostraka_server.services.access.guard import ClientCaller, Guard, client_caller
 from ostraka_server.wire import etcd_pb2 as etcd
 
 AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"

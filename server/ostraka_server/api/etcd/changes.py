@@ -8,10 +8,10 @@ from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
-from ostraka_server.calls.call import NODE, Caller, current_caller
-from ostraka_server.calls.change_responses import required_revision
-from ostraka_server.calls.conditions import is_overloaded, is_transient
-from ostraka_server.gateway.unary import execute_for_stream
+from ostraka_server.replica.calls.call import NODE, Caller, current_caller
+from ostraka_server.replica.calls.change_responses import required_revision
+from ostraka_server.replica.calls.conditions import is_overloaded, is_transient
+from ostraka_server.routing.gateway.unary import execute_for_stream
 from ostraka_server.wire import etcd_pb2 as etcd
 
 RETRY_BACKOFF: Final = Backoff(0.1)

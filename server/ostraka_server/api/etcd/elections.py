@@ -12,8 +12,8 @@ from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.kv import KvService
 from ostraka_server.api.etcd.large.parts import whole
 from ostraka_server.api.etcd.waiters import Waiters, if_created_at, queue_of, recipe_errors
-from ostraka_server.calls.call import current_caller
-from ostraka_server.commands.table import CHANGES
+from ostraka_server.replica.calls.call import current_caller
+from ostraka_server.rules.commands.table import CHANGES
 from ostraka_server.wire import etcd_pb2 as etcd
 
 

@@ -9,7 +9,7 @@ from enum import Enum, StrEnum
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls.conditions import Condition, is_overloaded
+from ostraka_server.replica.calls.conditions import Condition, is_overloaded
 
 
 class EtcdError(Exception):

@@ -6,8 +6,7 @@ from typing import Any, Final
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.guard import Guard, client_caller
-from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.api.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.accounts import AccountService
 from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.auth import AuthService
@@ -17,9 +16,10 @@ from ostraka_server.api.etcd.maintenance import MaintenanceService
 from ostraka_server.api.etcd.members import Members
 from ostraka_server.api.etcd.methods import Method, method_table
 from ostraka_server.api.etcd.snapshots import SnapshotService
-from ostraka_server.config import Config
-from ostraka_server.membership.notices import NoticeBoard
-from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.base.config import Config
+from ostraka_server.rules.membership.notices import NoticeBoard
+from ostraka_server.services.access.guard import Guard, client_caller
+from ostraka_server.services.status.node_status import NodeStatus
 
 _NEEDING_SPACE: Final = (
     "/etcdserverpb.KV/Put",

@@ -18,8 +18,8 @@ from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.large.ranges import LargeResponse, copy_rows, is_whole
 from ostraka_server.api.etcd.large.transactions import LargeTxn, outline_of
 from ostraka_server.api.etcd.serializable import including_own_writes
-from ostraka_server.commands.txn_validation import is_read_only, pieces
-from ostraka_server.gateway.batcher import UnaryBatcher
+from ostraka_server.routing.gateway.batcher import UnaryBatcher
+from ostraka_server.rules.commands.txn_validation import is_read_only, pieces
 from ostraka_server.wire import etcd_pb2 as etcd
 
 LARGE_READ_ATTEMPTS = 3

@@ -7,11 +7,11 @@ of an expiry, and to let etcd's root user inspect and revoke the leases of other
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import LeaseInfo, LeasesRequest, RenewRequest
-from ostraka_server.access.guard import ClientCaller, client_caller
 from ostraka_server.api.etcd.errors import Known, from_reply
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, unsigned
-from ostraka_server.calls.call import Caller, OnBehalfOf, current_caller
-from ostraka_server.machine.lease.owners import is_restricted
+from ostraka_server.replica.calls.call import Caller, OnBehalfOf, current_caller
+from ostraka_server.rules.machine.lease.owners import is_restricted
+from ostraka_server.services.access.guard import ClientCaller, client_caller
 
 _REVOKE = "/etcdserverpb.Lease/LeaseRevoke"
 

@@ -18,9 +18,9 @@ from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, leader_
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, signed, unsigned
 from ostraka_server.api.etcd.lease_access import LeaseAccess, privileged_caller
 from ostraka_server.api.etcd.runs import discard, in_parts, merged
-from ostraka_server.calls.call import current_caller
-from ostraka_server.commands.expiry import TTL_MS_MAX
-from ostraka_server.gateway.leases import LeaseRouter
+from ostraka_server.replica.calls.call import current_caller
+from ostraka_server.routing.gateway.leases import LeaseRouter
+from ostraka_server.rules.commands.expiry import TTL_MS_MAX
 from ostraka_server.wire import etcd_pb2 as etcd
 
 TTL_S_MIN = 2

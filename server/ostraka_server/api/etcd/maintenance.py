@@ -10,16 +10,16 @@ from ostraka.v1.cluster_pb2 import TransferLeaderRequest
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
-from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.api.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.alarms import AlarmService
 from ostraka_server.api.etcd.errors import EtcdError, Known
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, member_id
 from ostraka_server.api.etcd.members import Members
 from ostraka_server.api.etcd.serializable import catch_up
-from ostraka_server.calls.call import NODE, acting_as
-from ostraka_server.calls.errors import as_reply
-from ostraka_server.disk.directory.disk_reserve import DiskReserve
-from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.replica.calls.call import NODE, acting_as
+from ostraka_server.replica.calls.errors import as_reply
+from ostraka_server.replica.disk.directory.disk_reserve import DiskReserve
+from ostraka_server.services.status.node_status import NodeStatus
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import Notice
 

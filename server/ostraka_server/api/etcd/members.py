@@ -4,10 +4,10 @@ from typing import NamedTuple
 
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, member_id
-from ostraka_server.config import Address
-from ostraka_server.membership.directory import NodeRecord
-from ostraka_server.membership.notices import NoticeBoard
-from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.base.config import Address
+from ostraka_server.rules.membership.directory import NodeRecord
+from ostraka_server.rules.membership.notices import NoticeBoard
+from ostraka_server.services.status.node_status import NodeStatus
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import Notice
 from ostraka_server.wire.replica_pb2 import Hello

@@ -27,7 +27,7 @@ from ostraka_server.api.etcd.revisions import Revisions
 from ostraka_server.api.etcd.snapshots import SnapshotService
 from ostraka_server.api.etcd.waiters import Waiters
 from ostraka_server.api.etcd.watch import WatchService
-from ostraka_server.config import Etcd
+from ostraka_server.base.config import Etcd
 from ostraka_server.wire import etcd_pb2 as etcd
 
 

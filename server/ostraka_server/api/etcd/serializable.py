@@ -12,7 +12,7 @@ from typing import Final, Protocol
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
-from ostraka_server.calls.call import NODE, acting_as
+from ostraka_server.replica.calls.call import NODE, acting_as
 
 CATCH_UP_S_MAX: Final = 2.0
 """How long a stale read waits for the leader. It also waits for at most half of its remaining time."""

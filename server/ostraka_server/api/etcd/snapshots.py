@@ -23,15 +23,15 @@ from ostraka._transport import EXCHANGE, relay
 from ostraka._util.background import Background, shielded
 from ostraka.errors import Status
 from ostraka.v1.backup_pb2 import HoldRequest
-from ostraka_server.admin.dispatcher import Dispatcher
+from ostraka_server.api.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError, from_reply
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.maintenance import minor_release
-from ostraka_server.calls.call import NODE, await_reply, current_caller
-from ostraka_server.commands.table import HOLD
-from ostraka_server.gateway.unary import timeout_ms
-from ostraka_server.logging_setup import fields
-from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.base.logging_setup import fields
+from ostraka_server.replica.calls.call import NODE, await_reply, current_caller
+from ostraka_server.routing.gateway.unary import timeout_ms
+from ostraka_server.rules.commands.table import HOLD
+from ostraka_server.services.status.node_status import NodeStatus
 from ostraka_server.wire import etcd_pb2 as etcd
 
 DIRECTORY: Final = "backup.tmp"

@@ -12,7 +12,7 @@ from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.api.etcd.keyspace import Keyspace, signed, unsigned
-from ostraka_server.commands.txn_validation import written_twice
+from ostraka_server.rules.commands.txn_validation import written_twice
 from ostraka_server.wire import etcd_pb2 as etcd
 
 ABOVE_ALL = 1 << 63

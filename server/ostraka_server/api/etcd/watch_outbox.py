@@ -6,7 +6,7 @@ from typing import Final
 
 from ostraka_server.api.etcd.large.memory import MemoryReservation
 from ostraka_server.api.etcd.large.parts import Parted
-from ostraka_server.calls.unsent import ResponseBacklog
+from ostraka_server.replica.calls.unsent import ResponseBacklog
 from ostraka_server.wire import etcd_pb2 as etcd
 
 QUEUED_BYTES_MAX: Final = 4 << 20

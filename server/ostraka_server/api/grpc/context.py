@@ -9,8 +9,8 @@ from google.protobuf.message import Message
 
 from ostraka._transport import DETAIL_KEY
 from ostraka.v1.exchange_pb2 import Error
-from ostraka_server.calls.call import current_caller
-from ostraka_server.calls.unsent import ResponseBacklog
+from ostraka_server.replica.calls.call import current_caller
+from ostraka_server.replica.calls.unsent import ResponseBacklog
 
 type Metadata = Iterable[tuple[str, str | bytes]]
 

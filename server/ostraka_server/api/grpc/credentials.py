@@ -6,8 +6,8 @@ from ipaddress import IPv6Address, ip_address
 from typing import cast
 from urllib.parse import unquote
 
-from ostraka_server.access.credentials import Credentials
 from ostraka_server.api.grpc.context import Context
+from ostraka_server.services.access.credentials import Credentials
 
 _NAME_PROPERTIES = ("peer_dns", "x509_common_name")
 """The properties of gRPC's authentication context that hold the DNS names and the common name of a certificate."""

@@ -18,8 +18,8 @@ import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse
 
 from ostraka_server.api.grpc.context import Context
-from ostraka_server.flow.budget import IterationBudget
-from ostraka_server.gateway.routing import SYSTEM_GROUP, RoutingTable
+from ostraka_server.base.flow.budget import IterationBudget
+from ostraka_server.routing.gateway.routing import SYSTEM_GROUP, RoutingTable
 
 NODE = ""
 """The service name with which a gRPC health check asks about the node as a whole."""

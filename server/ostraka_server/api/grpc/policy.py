@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from ostraka_server.config import Limits
+from ostraka_server.base.config import Limits
 
 AHEAD_BYTES_MAX = 32 << 10
 """The initial flow-control window of a stream: how much a client may send beyond the message that is being read.

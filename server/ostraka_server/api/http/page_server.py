@@ -17,8 +17,8 @@ from ostraka_server.api.http.server import (
     Page,
     Peer,
 )
-from ostraka_server.calls.call import NODE, Caller
-from ostraka_server.config import Limits
+from ostraka_server.base.config import Limits
+from ostraka_server.replica.calls.call import NODE, Caller
 
 REQUEST_BYTES_MAX: Final = 16 << 10
 """The maximum size of the request line and the headers together. It has space for a percent-encoded binary key."""

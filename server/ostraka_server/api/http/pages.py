@@ -9,11 +9,11 @@ from typing import Final
 
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.guard import ClientCaller, Guard
-from ostraka_server.activity.records import printable
 from ostraka_server.api.http.page_server import Handler
 from ostraka_server.api.http.server import JSON, Exchange, Page
-from ostraka_server.status.overview import mode_name
+from ostraka_server.routing.activity.records import printable
+from ostraka_server.services.access.guard import ClientCaller, Guard
+from ostraka_server.services.status.overview import mode_name
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 

@@ -22,19 +22,19 @@ from ostraka._transport.tls import MadeOfFiles
 from ostraka._util.background import forget_cancellation
 from ostraka._util.clock import Clock, next_turn, time_limit
 from ostraka._util.waiting import within
-from ostraka_server.access.guard import Credentials
 from ostraka_server.api import PortTaken
 from ostraka_server.api.capacity import ConnectionQuota
 from ostraka_server.api.http2.sockets import configure
-from ostraka_server.calls.call import Caller, acting_as
-from ostraka_server.calls.unsent import ResponseBacklog, UnsentResponses
-from ostraka_server.config import Address, Limits
-from ostraka_server.config.parsers import is_loopback
-from ostraka_server.flow.budget import IterationBudget
-from ostraka_server.logging_setup import fields
-from ostraka_server.tls import listening
-from ostraka_server.tls.certificates import names_in
-from ostraka_server.tls.node_names import Check, chain_in
+from ostraka_server.base.config import Address, Limits
+from ostraka_server.base.config.parsers import is_loopback
+from ostraka_server.base.flow.budget import IterationBudget
+from ostraka_server.base.logging_setup import fields
+from ostraka_server.base.tls import listening
+from ostraka_server.base.tls.certificates import names_in
+from ostraka_server.base.tls.node_names import Check, chain_in
+from ostraka_server.replica.calls.call import Caller, acting_as
+from ostraka_server.replica.calls.unsent import ResponseBacklog, UnsentResponses
+from ostraka_server.services.access.guard import Credentials
 
 HEADER_BYTES_MAX: Final = 16 << 10
 """The maximum size of the request line and the headers together."""

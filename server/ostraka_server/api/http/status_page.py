@@ -11,20 +11,20 @@ from ostraka._transport import STATUS
 from ostraka._util.clock import Clock
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka.v1.top_pb2 import TopRequest
-from ostraka_server.access.guard import ClientCaller, Guard
-from ostraka_server.activity.records import printable
 from ostraka_server.api.http.browser.locks import with_recipes
 from ostraka_server.api.http.browser.reader import GatewayReader
 from ostraka_server.api.http.page_server import Handler, Restricted
 from ostraka_server.api.http.pages import access_of, caller_of, error_page, html_page, json_page, static_file
 from ostraka_server.api.http.server import Exchange, Page
-from ostraka_server.calls.call import NODE
-from ostraka_server.events.kinds import redact
-from ostraka_server.events.log import NoStore
-from ostraka_server.events.recorder import Recorder
-from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.status.overview import Overview
-from ostraka_server.status.top import ClusterTop
+from ostraka_server.replica.calls.call import NODE
+from ostraka_server.routing.activity.records import printable
+from ostraka_server.routing.gateway.gateway import Gateway
+from ostraka_server.services.access.guard import ClientCaller, Guard
+from ostraka_server.services.events.kinds import redact
+from ostraka_server.services.events.log import NoStore
+from ostraka_server.services.events.recorder import Recorder
+from ostraka_server.services.status.overview import Overview
+from ostraka_server.services.status.top import ClusterTop
 
 _FILES: Final = ("status.css", "common.js", "map.js", "status.js")
 

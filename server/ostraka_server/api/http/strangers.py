@@ -5,11 +5,11 @@ from functools import partial
 from hashlib import blake2b
 from http import HTTPStatus
 
-from ostraka_server.access.guard import Guard
 from ostraka_server.api.http.page_server import Handler, Restricted
 from ostraka_server.api.http.pages import PROMETHEUS_TEXT, caller_of, error_page
 from ostraka_server.api.http.server import Exchange, Page
-from ostraka_server.metrics.registry import Metrics
+from ostraka_server.base.metrics.registry import Metrics
+from ostraka_server.services.access.guard import Guard
 
 
 def closed_to_strangers(pages: Mapping[str, Handler | Restricted], guard: Guard) -> dict[str, Handler | Restricted]:

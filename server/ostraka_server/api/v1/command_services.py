@@ -24,13 +24,13 @@ from ostraka.v1.lock_pb2_grpc import LockServicer
 from ostraka.v1.reservation_pb2_grpc import ReservationsServicer
 from ostraka.v1.session_pb2_grpc import SessionServicer
 from ostraka_server.api.grpc.context import Context, abort, seconds_left
-from ostraka_server.calls import errors
-from ostraka_server.calls.call import current_caller
-from ostraka_server.commands.table import RANGE
-from ostraka_server.gateway.batcher import UnaryBatcher
-from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.leases import LeaseRouter
-from ostraka_server.gateway.unary import acquire, execute, observe
+from ostraka_server.replica.calls import errors
+from ostraka_server.replica.calls.call import current_caller
+from ostraka_server.routing.gateway.batcher import UnaryBatcher
+from ostraka_server.routing.gateway.gateway import Gateway
+from ostraka_server.routing.gateway.leases import LeaseRouter
+from ostraka_server.routing.gateway.unary import acquire, execute, observe
+from ostraka_server.rules.commands.table import RANGE
 
 ID_BITS = 63
 """The number of bits in an id that the node generates, so that it also fits in a signed 64-bit integer."""

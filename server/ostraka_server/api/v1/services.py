@@ -18,8 +18,8 @@ from ostraka.v1.queue_pb2_grpc import add_QueueServicer_to_server
 from ostraka.v1.reservation_pb2_grpc import add_ReservationsServicer_to_server
 from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
 from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
-from ostraka_server.admin.dispatcher import Dispatcher
-from ostraka_server.admin.methods import METHODS, Method
+from ostraka_server.api.admin.dispatcher import Dispatcher
+from ostraka_server.api.admin.methods import METHODS, Method
 from ostraka_server.api.grpc.context import Context, abort, seconds_left
 from ostraka_server.api.v1.command_services import (
     KvService,
@@ -31,11 +31,11 @@ from ostraka_server.api.v1.command_services import (
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.api.v1.queue_service import QueueService
 from ostraka_server.api.v1.watch_service import WatchService
-from ostraka_server.calls.errors import RequestFailed
-from ostraka_server.config import Limits
-from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.queues.queues import Queues
-from ostraka_server.status.node_load import NodeLoad
+from ostraka_server.base.config import Limits
+from ostraka_server.replica.calls.errors import RequestFailed
+from ostraka_server.routing.gateway.gateway import Gateway
+from ostraka_server.services.queues.queues import Queues
+from ostraka_server.services.status.node_load import NodeLoad
 
 _COMMAND_MODULES = kv_pb2, watch_pb2, lease_pb2, lock_pb2, queue_pb2, reservation_pb2, session_pb2, exchange_pb2
 _ADMIN_METHODS = [method for method in METHODS.values() if method.audience is not None]

@@ -4,7 +4,7 @@ import pytest
 
 from ostraka import PermissionDenied
 from ostraka.v1.access_pb2 import ADMIN, READ, WRITE, AccessGrant
-from ostraka_server.config import Placement
+from ostraka_server.base.config import Placement
 from tests.simulation.stack.helpers.access_setup import new_user, token_of, turn_on
 from tests.simulation.stack.helpers.membership import ready
 from tests.simulation.stack.simulator.cluster import run

@@ -10,7 +10,7 @@ import pytest
 from ostraka import Client
 from ostraka._core.calls import bulk, paged_delete
 from ostraka.errors import Fenced, NoLeader, OutcomeUnknown, TooLarge
-from ostraka_server.config import Limits
+from ostraka_server.base.config import Limits
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.real_node import contents, over_shards
@@ -167,7 +167,7 @@ def test_an_interrupted_delete_many_reports_its_count(client):
 
 @virtual_time
 async def test_the_error_for_an_oversized_delete_names_a_remedy_that_works(clock, monkeypatch):
-    monkeypatch.setattr("ostraka_server.machine.mvcc.deleting.DELETE_KEYS_MAX", 2)
+    monkeypatch.setattr("ostraka_server.rules.machine.mvcc.deleting.DELETE_KEYS_MAX", 2)
     async with over_shards(clock) as client:
         await client.put_many(dict.fromkeys("abcde", ""))
         with pytest.raises(TooLarge, match="atomic=False"):

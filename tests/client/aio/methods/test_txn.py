@@ -24,14 +24,14 @@ from ostraka.txn import (
     version,
 )
 from ostraka.v1.exchange_pb2 import Call, Reply
-from ostraka_server.calls.errors import rejected
-from ostraka_server.config import Limits
-from ostraka_server.machine import Machine
-from tests.machine.bases import apply, empty
-from tests.machine.commands import entry
+from ostraka_server.base.config import Limits
+from ostraka_server.replica.calls.errors import rejected
+from ostraka_server.rules.machine import Machine
 from tests.rigs.transport.cluster import FakeCluster
-from tests.shard.calls import RecordedCall
-from tests.shard.script import REPLIES
+from tests.server.replica.shard.calls import RecordedCall
+from tests.server.replica.shard.script import REPLIES
+from tests.server.rules.machine.bases import apply, empty
+from tests.server.rules.machine.commands import entry
 
 
 class Shard:

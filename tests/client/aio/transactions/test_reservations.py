@@ -9,9 +9,9 @@ import pytest
 
 from ostraka.errors import Aborted, Status, to_wire
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.coordination.scatter import Scatter
-from ostraka_server.shard.reservations import memory
-from ostraka_server.status.contended_keys import contended_keys
+from ostraka_server.replica.shard.reservations import memory
+from ostraka_server.routing.coordination.scatter import Scatter
+from ostraka_server.services.status.contended_keys import contended_keys
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
 from tests.rigs.transport.real_node import NodeTransport, contents

@@ -8,9 +8,9 @@ import pytest
 from ostraka._core.calls.writer import Writer
 from ostraka.errors import InvalidRequest, OstrakaError, OutcomeUnknown, TooLarge
 from ostraka.txn import Delete, Get, Put, absent, held
-from ostraka_server.machine import sessions
-from ostraka_server.machine.txn import participant
-from tests.gateway.failing_shards import ELECTIONS_S, failing, three_shards
+from ostraka_server.rules.machine import sessions
+from ostraka_server.rules.machine.txn import participant
+from tests.server.routing.gateway.failing_shards import ELECTIONS_S, failing, three_shards
 from tests.simulation.stack.helpers.upgrades import until_upgraded
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.simulator.cluster import LIMITS, run

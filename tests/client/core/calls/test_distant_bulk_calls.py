@@ -9,18 +9,17 @@ from random import Random
 
 import pytest
 
-from ostraka._cli import load_writer
-from ostraka._cli.commands import load
-from ostraka._cli.etcd_import import importer, source
-from ostraka._cli.formats.reader import read_records
-from ostraka._cli.formats.records import encode_record
 from ostraka._core.calls import bulk, scan
 from ostraka._protocol.feed import feed
 from ostraka.backup import _pages as pages
 from ostraka.backup import _restore_steps as restore_steps
 from ostraka.errors import DeadlineExceeded
-from ostraka_server.status import node_load
-from tests.cli.etcd_import.fake_etcd import FakeEtcd
+from ostraka_cli.common.formats.reader import read_records
+from ostraka_cli.common.formats.records import encode_record
+from ostraka_cli.etcd import importer, source
+from ostraka_cli.transfer import load, load_writer
+from ostraka_server.services.status import node_load
+from tests.cli.etcd.fake_etcd import FakeEtcd
 from tests.simulation.stack.helpers.backups import create, directly, restore_into, update, values_of_cuts, write_backup
 from tests.simulation.stack.helpers.membership import ready
 from tests.simulation.stack.simulator.cluster import run

@@ -4,11 +4,11 @@ import pytest
 
 from ostraka._core.calls import many_gets
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.calls import responses
+from ostraka_server.replica.calls import responses
 from tests.rigs.clocks import virtual_time
 from tests.rigs.node.stepped import SteppedNode
 from tests.rigs.transport.real_node import over_shards
-from tests.shard.calls import put
+from tests.server.replica.shard.calls import put
 
 
 @pytest.mark.parametrize("lookups_max", [1, 2, 512])

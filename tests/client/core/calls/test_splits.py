@@ -7,7 +7,7 @@ import pytest
 from ostraka import errors
 from ostraka._core.state.base import core_of
 from ostraka.v1.cluster_pb2 import SplitResponse
-from ostraka_server.calls.errors import connection_lost, still_preparing_split
+from ostraka_server.replica.calls.errors import connection_lost, still_preparing_split
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.transport.cluster import FakeCluster, client_of
 

@@ -7,11 +7,11 @@ from ostraka.errors import NoSuchLease
 from ostraka.v1.common_pb2 import NO_SUCH_LEASE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireRequest
-from tests.api.etcd.lone_services import Services, lease_ids, renewed
-from tests.api.v1.command_calls import Context
-from tests.api.v1.lease_services import TTL_MS, Node, failure, on_a_node
 from tests.client.core.leases.holding import TTL_S, holding
 from tests.rigs.clocks import virtual_time
+from tests.server.api.etcd.lone_services import Services, lease_ids, renewed
+from tests.server.api.v1.command_calls import Context
+from tests.server.api.v1.lease_services import TTL_MS, Node, failure, on_a_node
 
 
 async def outlive(here, lease: int, *keys: bytes) -> None:

@@ -6,13 +6,13 @@ import pytest
 
 import ostraka
 from ostraka import aio
-from ostraka._cli.app import run
-from ostraka._cli.exits import Exit
-from ostraka._cli.session import Session
 from ostraka._core.state.base import core_of
 from ostraka._core.state.core import ReadRouting
-from ostraka_server.config import Config
-from ostraka_server.config.settings import _variables, settings_of
+from ostraka_cli.app import run
+from ostraka_cli.common.exits import Exit
+from ostraka_cli.common.session import Session
+from ostraka_server.base.config import Config
+from ostraka_server.base.config.settings import _variables, settings_of
 
 VARIABLES = {"OSTRAKA_BALANCER": "least_loaded", "OSTRAKA_ZONE": "EU-1a", "OSTRAKA_STAY_IN_ZONE": "Yes"}
 OPTIONS: dict[str, Any] = {"balancer": "least_loaded", "zone": "EU-1a", "stay_in_zone": True}

@@ -9,8 +9,8 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from ostraka_server.driver.schedule import Schedule
-from ostraka_server.shard.group import Group
+from ostraka_server.replica.driver.schedule import Schedule
+from ostraka_server.replica.shard.group import Group
 from tests.simulation.violation import Violation
 
 

@@ -7,7 +7,7 @@ depend on each other, so it is not calm while a node is down or some client cann
 from collections.abc import Hashable
 from math import inf
 
-from ostraka_server.levels import MINIMUM
+from ostraka_server.base.levels import MINIMUM
 from tests.simulation.stack.checkers.health import VISIBLE, Health
 from tests.simulation.stack.checkers.liveness import SAMPLE_S
 from tests.simulation.stack.simulator.cluster import Cluster

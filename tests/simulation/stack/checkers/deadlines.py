@@ -17,8 +17,8 @@ from ostraka._core.routing.retries import BACKOFF_MAX_S
 from ostraka.errors import OstrakaError, OutcomeUnknown
 from ostraka.v1.common_pb2 import COMPACTED, EXPIRED, INVALID, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls.call import Call
-from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.replica.calls.call import Call
+from ostraka_server.routing.gateway.gateway import Gateway
 from tests.simulation.stack.simulator.loop import Loop
 from tests.simulation.stack.simulator.process import Process
 from tests.simulation.violation import Violation

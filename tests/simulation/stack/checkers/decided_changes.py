@@ -20,10 +20,10 @@ from google.protobuf.message import Message
 from ostraka._protocol.values import Event, KeyValue
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import LeasedPutRequest
-from ostraka_server.levels import Level
-from ostraka_server.machine.entry import decode_entry
-from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.values import Row
+from ostraka_server.base.levels import Level
+from ostraka_server.base.values import Row
+from ostraka_server.rules.machine.entry import decode_entry
+from ostraka_server.rules.machine.state_digest import StateDigest
 from tests.simulation.stack.checkers.lineages import Keys, Lineages
 from tests.simulation.stack.checkers.observer import Watch
 
@@ -80,7 +80,7 @@ class DecidedChanges:
 
     def recording(self) -> AbstractContextManager[Any]:
         """Return a context in which the entries that state machines apply are recorded."""
-        return patch("ostraka_server.machine.machine.StateDigest", partial(_RecordingDigest, self))
+        return patch("ostraka_server.rules.machine.machine.StateDigest", partial(_RecordingDigest, self))
 
     def shards(self, watch: Watch) -> list[ShardHistory]:
         """Return the history of every shard so far, in key order."""

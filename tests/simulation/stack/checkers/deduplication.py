@@ -1,7 +1,7 @@
 """A naive model of deduplication: of several decided copies of a write, only the first takes effect."""
 
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.machine import sessions
+from ostraka_server.rules.machine import sessions
 
 
 class Once:

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from random import Random
 
 from ostraka.errors import OstrakaError
-from ostraka_server.gateway.routing import Layout
-from ostraka_server.shard.group import Group
-from ostraka_server.values import Ballot
+from ostraka_server.base.values import Ballot
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.gateway.routing import Layout
 from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.violation import Violation

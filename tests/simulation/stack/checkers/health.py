@@ -17,8 +17,8 @@ from itertools import combinations, permutations
 from math import inf
 from typing import TYPE_CHECKING
 
-from ostraka_server.hosting.disk_monitor import CHECK_INTERVAL_S
-from ostraka_server.membership.directory import NodeId
+from ostraka_server.rules.membership.directory import NodeId
+from ostraka_server.services.hosting.disk_monitor import CHECK_INTERVAL_S
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions
 from tests.simulation.recorder import Link

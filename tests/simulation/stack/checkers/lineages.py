@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.machine.entry import decode_entry
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
+from ostraka_server.rules.machine.entry import decode_entry
 from tests.rigs.witness import (
     Answer,
     Count,

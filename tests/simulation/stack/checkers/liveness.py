@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from ostraka.errors import OutcomeUnknown, Retryable
-from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Plan
 from tests.simulation.stack.checkers.health import VISIBLE, Health, Majority

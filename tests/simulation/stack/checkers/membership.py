@@ -18,14 +18,14 @@ M8  A store is removed only after the log has promised a later epoch than any in
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING
 
-from ostraka_server.disk.log.format import LoggedState
-from ostraka_server.epochs import SEAL_TAG
-from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.machine import ChildShard
-from ostraka_server.membership.directory import DIRECTORY_KEY, Directory, NodeId, State
-from ostraka_server.membership.roster import UNKNOWN, Roster
-from ostraka_server.shard.group import Group
-from ostraka_server.values import Entry, ReplicaId
+from ostraka_server.base.values import Entry, ReplicaId
+from ostraka_server.replica.disk.log.format import LoggedState
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.gateway.routing import SYSTEM_GROUP
+from ostraka_server.rules.epochs import SEAL_TAG
+from ostraka_server.rules.machine import ChildShard
+from ostraka_server.rules.membership.directory import DIRECTORY_KEY, Directory, NodeId, State
+from ostraka_server.rules.membership.roster import UNKNOWN, Roster
 from ostraka_server.wire import entry_pb2
 from tests.simulation.agreement import Epoch
 from tests.simulation.violation import Violation

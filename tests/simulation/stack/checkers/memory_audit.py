@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from ostraka_server.disk.log import LogCorrupt
-from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.replica.disk.log import LogCorrupt
+from ostraka_server.services.hosting.replicas import Replicas
 from tests import audit
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.violation import Violation

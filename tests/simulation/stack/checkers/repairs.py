@@ -13,11 +13,11 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.config import Check, Config
-from ostraka_server.consistency.comparison import Comparison
-from ostraka_server.disk.store import DamagedStore
-from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.base.config import Check, Config
 from ostraka_server.node.node import Node
+from ostraka_server.replica.disk.store import DamagedStore
+from ostraka_server.services.consistency.comparison import Comparison
+from ostraka_server.services.hosting.hosted_group import HostedGroup
 from tests.simulation.faults import Fault
 from tests.simulation.stack.checkers.observer import Watch
 from tests.simulation.trace import Trace

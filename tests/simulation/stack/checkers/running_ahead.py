@@ -10,13 +10,13 @@ from functools import partial, update_wrapper
 from math import inf
 from typing import Any
 
-from ostraka_server.driver import driver as driver_module
-from ostraka_server.epochs import ends_epoch, recovery_ballot
-from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.paxos import Ready
-from ostraka_server.paxos.messages import Accept, Heartbeat
-from ostraka_server.shard.group import Group
-from ostraka_server.values import Entry
+from ostraka_server.base.values import Entry
+from ostraka_server.replica.driver import driver as driver_module
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.rules.epochs import ends_epoch, recovery_ballot
+from ostraka_server.rules.paxos import Ready
+from ostraka_server.rules.paxos.messages import Accept, Heartbeat
+from ostraka_server.services.hosting.replicas import Replicas
 from ostraka_server.wire.membership_pb2 import Notices
 from tests.simulation.trace import Trace
 from tests.simulation.violation import Violation

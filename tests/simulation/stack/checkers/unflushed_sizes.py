@@ -1,7 +1,7 @@
 """The sizes of the unflushed changes, which a replica updates where they change, equal the recomputed ones."""
 
-from ostraka_server.shard import applier
-from ostraka_server.shard.group import Group
+from ostraka_server.replica.shard import applier
+from ostraka_server.replica.shard.group import Group
 from tests.simulation.violation import Violation
 
 

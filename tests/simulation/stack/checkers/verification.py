@@ -10,9 +10,9 @@ from functools import partial, wraps
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.disk.store import MemoryFactory, Store, store
-from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.shard.snapshots.installer import Installer
+from ostraka_server.replica.disk.store import MemoryFactory, Store, store
+from ostraka_server.replica.shard.snapshots.installer import Installer
+from ostraka_server.services.hosting.hosted_group import HostedGroup
 from tests.simulation.stack.checkers.deadlines import ends_the_run
 from tests.simulation.stack.simulator.storage import ProcessStorage
 from tests.simulation.violation import Violation

@@ -8,7 +8,7 @@ from ostraka._protocol.tokens import PREFIX, hash_of
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, AccessGrant, ChangePolicyRequest, ChangePolicyResponse, PolicyChange
 from ostraka.v1.common_pb2 import PERMISSION_DENIED, UNAUTHENTICATED
 from ostraka.v1.exchange_pb2 import Error
-from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.routing.gateway.routing import SYSTEM_GROUP
 from tests.simulation.stack.helpers.rpcs import call
 from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.host import Host

@@ -5,13 +5,13 @@ from dataclasses import replace
 
 from ostraka.backup._replica_checks import ShardCheck, check_shards
 from ostraka.v1.check_pb2 import ComparedReplica
-from ostraka_server.config import Check, Placement, Store
-from ostraka_server.disk.store.layout import read_ledger
+from ostraka_server.base.config import Check, Placement, Store
+from ostraka_server.replica.disk.store.layout import read_ledger
+from tests.server.stored_rows import overwrite
 from tests.simulation.stack.simulator import cluster as simulated
 from tests.simulation.stack.simulator.cluster import LIMITS, Cluster, Scenario
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.trace import Trace
-from tests.stored_rows import overwrite
 
 KEYS = [b"key%02d" % number for number in range(40)]
 ON_DEMAND = Check(interval_ms=0)

@@ -5,12 +5,12 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from typing import Any
 
-from ostraka_server.access.credentials import Credentials
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.large.parts import whole
-from ostraka_server.calls.call import set_caller
 from ostraka_server.node.etcd_ports import etcd_api
+from ostraka_server.replica.calls.call import set_caller
+from ostraka_server.services.access.credentials import Credentials
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.placement import sharded
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient

@@ -6,8 +6,8 @@ from typing import Any
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Operation
 from ostraka.v1.lock_pb2 import FencedRequest
-from ostraka_server.commands.spec import always
-from ostraka_server.commands.table import SPECS, request_in
+from ostraka_server.rules.commands.spec import always
+from ostraka_server.rules.commands.table import SPECS, request_in
 from tests.simulation.stack.helpers.rpcs import execute
 from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.streams import Credentials

@@ -1,6 +1,6 @@
 """Observes where the leaders of a simulated cluster are."""
 
-from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.routing.gateway.routing import SYSTEM_GROUP
 
 
 def leaders(cluster):

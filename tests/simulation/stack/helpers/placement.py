@@ -10,8 +10,8 @@ from google.protobuf.text_format import MessageToString
 
 from ostraka.errors import Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
-from ostraka_server.epochs import encode_voters
-from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.routing.gateway.routing import SYSTEM_GROUP
+from ostraka_server.rules.epochs import encode_voters
 from ostraka_server.wire.membership_pb2 import Move, Notices
 from tests.simulation.stack.simulator.cluster import POLL_S, Cluster, SimulatedClient
 from tests.simulation.stack.simulator.host import Host
@@ -22,11 +22,11 @@ REPORT_INTERVAL_S = 0.2
 NO_NODE = 1
 
 SHORT_TIMINGS_S = {
-    "ostraka_server.hosting.assignments.LEARNER_KEPT_S": (3.0, 8.0),
-    "ostraka_server.placement.history.STUCK_S": (4.0, 10.0),
-    "ostraka_server.placement.history.AVOID_S": (2.0, 8.0),
-    "ostraka_server.placement.history.RETRY_S": (0.5, 2.0),
-    "ostraka_server.placement.history.COOLDOWN_S": (1.0, 8.0),
+    "ostraka_server.services.hosting.assignments.LEARNER_KEPT_S": (3.0, 8.0),
+    "ostraka_server.rules.placement.history.STUCK_S": (4.0, 10.0),
+    "ostraka_server.rules.placement.history.AVOID_S": (2.0, 8.0),
+    "ostraka_server.rules.placement.history.RETRY_S": (0.5, 2.0),
+    "ostraka_server.rules.placement.history.COOLDOWN_S": (1.0, 8.0),
 }
 """The timings that are longer than a run, with the values among which a random run chooses."""
 

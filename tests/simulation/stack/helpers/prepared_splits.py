@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from ostraka_server.disk.store.layout import Thresholds
-from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.replica.disk.store.layout import Thresholds
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
 from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.violation import Violation

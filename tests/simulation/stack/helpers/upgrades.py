@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from ostraka_server.cluster.upgrade import Upgrade
-from ostraka_server.config import Placement
-from ostraka_server.levels import Level
-from ostraka_server.shard import proposals
+from ostraka_server.base.config import Placement
+from ostraka_server.base.levels import Level
+from ostraka_server.replica.shard import proposals
+from ostraka_server.services.cluster.upgrade import Upgrade
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.cluster import LIMITS, LOG, PAXOS, STORE, Cluster, Scenario, configs
 from tests.simulation.stack.simulator.host import Host

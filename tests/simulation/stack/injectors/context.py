@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
-from ostraka_server.disk.directory.data_directory import DirectoryRefused
-from ostraka_server.disk.log import EntryDamaged, LogCorrupt, LogFailed, LogMissing, LogRefused
-from ostraka_server.disk.store import DiskFull, StoreError
-from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
-from ostraka_server.membership.directory import State
-from ostraka_server.paxos.formation import FormationError
-from ostraka_server.peers.admission.standing import NodeRemoved
+from ostraka_server.replica.disk.directory.data_directory import DirectoryRefused
+from ostraka_server.replica.disk.log import EntryDamaged, LogCorrupt, LogFailed, LogMissing, LogRefused
+from ostraka_server.replica.disk.store import DiskFull, StoreError
+from ostraka_server.routing.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
+from ostraka_server.routing.peers.admission.standing import NodeRemoved
+from ostraka_server.rules.membership.directory import State
+from ostraka_server.rules.paxos.formation import FormationError
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Link
 from tests.simulation.stack.simulator.cluster import Cluster

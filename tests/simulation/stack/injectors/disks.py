@@ -7,9 +7,9 @@ copy would do.
 from collections.abc import Mapping
 from random import Random
 
-from ostraka_server.disk.log.format import SECTOR
-from ostraka_server.gateway.routing import SHARDS
-from tests.disk.log.memory import LOST
+from ostraka_server.replica.disk.log.format import SECTOR
+from ostraka_server.routing.gateway.routing import SHARDS
+from tests.server.replica.disk.log.memory import LOST
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
 from tests.simulation.stack.injectors.context import Scene, lasting

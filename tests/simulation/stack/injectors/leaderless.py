@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from ostraka_server.driver.driver import Driver
+from ostraka_server.replica.driver.driver import Driver
 
 
 @contextmanager

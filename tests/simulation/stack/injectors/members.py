@@ -13,7 +13,7 @@ from random import Random
 
 from ostraka.errors import ChangeIncomplete, ChangeRejected, NoSuchNode, NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import ChangeResponse
-from ostraka_server.membership.directory import State
+from ostraka_server.rules.membership.directory import State
 from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
 from tests.simulation.stack.checkers.deadlines import ends_the_run

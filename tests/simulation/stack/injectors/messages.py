@@ -9,12 +9,12 @@ from functools import partial
 from random import Random
 
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls import errors
-from ostraka_server.calls.call import Call
-from ostraka_server.commands.table import COMMIT, RESOLVE, SPECS
-from ostraka_server.coordination.txn import resolver
-from ostraka_server.gateway.executor import Submit
-from ostraka_server.shard.group import Group
+from ostraka_server.replica.calls import errors
+from ostraka_server.replica.calls.call import Call
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.coordination.txn import resolver
+from ostraka_server.routing.gateway.executor import Submit
+from ostraka_server.rules.commands.table import COMMIT, RESOLVE, SPECS
 from tests.simulation.faults import Fault
 from tests.simulation.stack.injectors.context import Scene
 from tests.simulation.stack.simulator.cluster import Cluster

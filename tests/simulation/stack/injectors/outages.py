@@ -5,7 +5,7 @@ from dataclasses import dataclass, fields
 from functools import partial
 from random import Random
 
-from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.routing.gateway.routing import SYSTEM_GROUP
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
 from tests.simulation.plan import Injection

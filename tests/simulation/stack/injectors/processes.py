@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from functools import partial
 from random import Random
 
-from ostraka_server.shard.transfer import transfer
+from ostraka_server.replica.shard.transfer import transfer
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
 from tests.simulation.recorder import State

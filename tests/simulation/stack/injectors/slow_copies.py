@@ -7,8 +7,8 @@ from functools import partial
 from random import Random
 from unittest.mock import patch
 
-from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.shard.snapshots import download, size_classes, source
+from ostraka_server.replica.shard.snapshots import download, size_classes, source
+from ostraka_server.services.hosting.hosted_group import HostedGroup
 from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
 from tests.simulation.stack.injectors.context import Scene

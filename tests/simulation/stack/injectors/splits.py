@@ -3,9 +3,9 @@
 from functools import partial
 from random import Random
 
-from ostraka_server.calls.errors import as_reply
-from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.hosting.replicas import STOP_GRACE_S
+from ostraka_server.replica.calls.errors import as_reply
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
+from ostraka_server.services.hosting.replicas import STOP_GRACE_S
 from tests.simulation.faults import Fault
 from tests.simulation.stack.helpers.prepared_splits import has_copy, resign, treat_as_large
 from tests.simulation.stack.injectors.context import Scene

@@ -19,13 +19,13 @@ from math import ceil
 from random import Random
 
 from ostraka.errors import OutcomeUnknown
-from ostraka_server.commands.results import Rejected
-from ostraka_server.config import Log, Store
-from ostraka_server.disk.log import LogCorrupt
-from ostraka_server.disk.store import DamagedStore, MemoryFactory, Owner, StoreError
-from ostraka_server.disk.store import Store as OpenStore
-from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS
-from tests.machine.bases import empty, ranged
+from ostraka_server.base.config import Log, Store
+from ostraka_server.replica.disk.log import LogCorrupt
+from ostraka_server.replica.disk.store import DamagedStore, MemoryFactory, Owner, StoreError
+from ostraka_server.replica.disk.store import Store as OpenStore
+from ostraka_server.routing.gateway.routing import FIRST_GROUP, SHARDS
+from ostraka_server.rules.commands.results import Rejected
+from tests.server.rules.machine.bases import empty, ranged
 from tests.simulation.stack.simulator.bit_rot import Decay, Target, draw
 from tests.simulation.stack.simulator.cluster import Cluster, KiB, run
 from tests.simulation.stack.simulator.host import Host

@@ -8,8 +8,8 @@ from dataclasses import replace
 from functools import partial, wraps
 from typing import Any
 
-from ostraka_server.config import Placement, Store
-from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.base.config import Placement, Store
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
 from tests.simulation.stack.helpers.placement import move, must, outsiders, settled, sharded
 from tests.simulation.stack.simulator.cluster import LOG, Cluster, SimulatedClient, run
 from tests.simulation.stack.simulator.host import Host

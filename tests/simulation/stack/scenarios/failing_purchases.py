@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from ostraka.checking._calls import Stamps
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.gateway.shard_client import ShardClient
+from ostraka_server.routing.gateway.shard_client import ShardClient
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.workloads.sales import Sales

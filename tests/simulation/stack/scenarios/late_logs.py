@@ -7,9 +7,9 @@ from functools import partial
 from math import inf
 from unittest.mock import patch
 
-from ostraka_server.config import Store
-from ostraka_server.driver import driver
-from ostraka_server.hosting import disk_speed
+from ostraka_server.base.config import Store
+from ostraka_server.replica.driver import driver
+from ostraka_server.services.hosting import disk_speed
 from tests.simulation.stack.helpers.membership import ready, replace_node
 from tests.simulation.stack.simulator.cluster import Cluster, Scenario, run
 from tests.simulation.violation import Violation

@@ -9,8 +9,8 @@ from unittest.mock import patch
 
 from ostraka.errors import Status, to_wire
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls import errors
-from ostraka_server.gateway.shard_client import ShardClient
+from ostraka_server.replica.calls import errors
+from ostraka_server.routing.gateway.shard_client import ShardClient
 from tests.simulation.faults import Fault
 from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.tiers import plan as stack_plan

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from ostraka_server.config import Store
+from ostraka_server.base.config import Store
 from tests.simulation.stack.simulator.cluster import LOG, Cluster, run
 
 

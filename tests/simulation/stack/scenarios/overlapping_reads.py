@@ -2,8 +2,8 @@
 
 import asyncio
 
-from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.paxos.messages import TakeOver
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
+from ostraka_server.rules.paxos.messages import TakeOver
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.sites import Distance
 from tests.simulation.violation import Violation

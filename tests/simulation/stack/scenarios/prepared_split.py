@@ -1,6 +1,6 @@
 """A scripted run in which many flushes wait for the copy that precedes a split."""
 
-from ostraka_server.config import Store
+from ostraka_server.base.config import Store
 from tests.simulation.stack.helpers.prepared_splits import large_shard
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.trace import Trace

@@ -18,18 +18,18 @@ from random import Random, SystemRandom
 from typing import Any
 from unittest.mock import patch
 
-from ostraka._cli.commands.operations.recover import RECOVER
 from ostraka.errors import ChangeRejected, OstrakaError, OutcomeUnknown, Retryable
 from ostraka.txn import Put
 from ostraka.v1.recovery_pb2 import RecoverRequest, RecoverResponse, RecoveryPlan
-from ostraka_server.config import Check, Placement
-from ostraka_server.epochs import Configuration
-from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.membership.directory import Directory, NodeId, State
-from ostraka_server.membership.roster import UNKNOWN, Roster
-from ostraka_server.shard.group import Group
-from ostraka_server.values import Entry
+from ostraka_cli.cluster.recover import RECOVER
+from ostraka_server.base.config import Check, Placement
+from ostraka_server.base.values import Entry
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.gateway.routing import SYSTEM_GROUP
+from ostraka_server.rules.epochs import Configuration
+from ostraka_server.rules.membership.directory import Directory, NodeId, State
+from ostraka_server.rules.membership.roster import UNKNOWN, Roster
+from ostraka_server.services.hosting.replicas import Replicas
 from tests.simulation.faults import Fault
 from tests.simulation.stack.simulator import cluster as simulated
 from tests.simulation.stack.simulator.cluster import Cluster, Scenario, SimulatedClient

@@ -1,6 +1,6 @@
 """Clusters that grow, shrink, lose nodes and move shards: `python -m tests.simulation.stack.scenarios.scale_out`.
 
-The test suite runs the same scenarios, some of them with smaller sizes (`tests/cluster/test_placement.py`).
+`tests/server/services/cluster/test_placer.py` runs the same scenarios, some of them with smaller sizes.
 """
 
 import argparse
@@ -13,8 +13,8 @@ from random import Random, SystemRandom
 
 from ostraka.checking import Outcome
 from ostraka.txn import Put
-from ostraka_server.config import Placement
-from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
+from ostraka_server.base.config import Placement
+from ostraka_server.routing.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from tests.simulation.faults import Fault
 from tests.simulation.stack.helpers.placement import WITHIN_S, grow, is_led, move, must, outsiders, settled, sharded
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run

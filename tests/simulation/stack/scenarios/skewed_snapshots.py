@@ -9,9 +9,9 @@ from unittest.mock import patch
 from ostraka.checking._snapshots import VersionedCall
 from ostraka.errors import Compacted
 from ostraka.txn import Get, Put
-from ostraka_server.coordination import snapshots
-from ostraka_server.peers.clock_offsets import ClockOffsets
-from ostraka_server.shard.running_clock import RunningClock
+from ostraka_server.replica.shard.running_clock import RunningClock
+from ostraka_server.routing.coordination import snapshots
+from ostraka_server.routing.peers.clock_offsets import ClockOffsets
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.workloads.snapshots import Snapshots, check
 

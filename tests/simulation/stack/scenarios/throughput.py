@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from random import Random
 
-from ostraka_server.config import Placement
+from ostraka_server.base.config import Placement
 from tests.simulation.stack.helpers.placement import sharded
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.simulator.host import Host

@@ -1,7 +1,7 @@
 """A scripted run in which a node loses power as soon as a snapshot has replaced its log."""
 
-from ostraka_server.config import Log, Store
-from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.base.config import Log, Store
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
 from tests.simulation.stack.simulator.cluster import Cluster, KiB, run
 
 

@@ -9,8 +9,8 @@ from ostraka._core.calls.snapshots import read_range
 from ostraka.errors import Compacted
 from ostraka.txn import Put
 from ostraka.v1.kv_pb2 import RangeRequest
-from ostraka_server.config import History, Placement
-from tests.coordination.late_parts import resolves_withheld
+from ostraka_server.base.config import History, Placement
+from tests.server.routing.coordination.late_parts import resolves_withheld
 from tests.simulation.clock import BEGIN_MS
 from tests.simulation.stack.helpers.upgrades import replace, until_upgraded
 from tests.simulation.stack.simulator.cluster import Cluster, run

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from random import Random
 
-from ostraka_server.disk.log.format import DATA_AT, MARKS_AT, SECTOR, START_AT, blank_sector, unpack_manifest
+from ostraka_server.replica.disk.log.format import DATA_AT, MARKS_AT, SECTOR, START_AT, blank_sector, unpack_manifest
 from tests.simulation.stack.simulator.disk import Disk
 
 ALL = 1 << 30

@@ -20,10 +20,22 @@ from typing import Any
 
 from ostraka.aio import Client
 from ostraka.v1.lock_pb2 import LockClient
-from ostraka_server.config import Access, Address, Check, Config, History, Limits, Log, Member, Paxos, Placement, Store
-from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
-from ostraka_server.membership.directory import State
-from ostraka_server.shard.group import Group
+from ostraka_server.base.config import (
+    Access,
+    Address,
+    Check,
+    Config,
+    History,
+    Limits,
+    Log,
+    Member,
+    Paxos,
+    Placement,
+    Store,
+)
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
+from ostraka_server.rules.membership.directory import State
 from tests.simulation.clock import Clock
 from tests.simulation.network import Conditions
 from tests.simulation.seeds import shifted

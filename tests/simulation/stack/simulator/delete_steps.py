@@ -7,11 +7,11 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.machine.lease import leases
-from ostraka_server.machine.mvcc import deleting
-from ostraka_server.machine.txn import reading
-from ostraka_server.shard import applier
-from ostraka_server.shard.budgets import ApplyBudget
+from ostraka_server.replica.shard import applier
+from ostraka_server.replica.shard.budgets import ApplyBudget
+from ostraka_server.rules.machine.lease import leases
+from ostraka_server.rules.machine.mvcc import deleting
+from ostraka_server.rules.machine.txn import reading
 
 PAUSED = "entry paused"
 

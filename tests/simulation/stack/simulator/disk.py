@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import NamedTuple
 
-from ostraka_server.disk.log.format import (
+from ostraka_server.replica.disk.log.format import (
     DATA_AT,
     MARKS_AT,
     SECTOR,
@@ -15,9 +15,9 @@ from ostraka_server.disk.log.format import (
     segment_numbers,
     unpack_manifest,
 )
-from ostraka_server.disk.store import MemoryFactory
-from ostraka_server.paxos.formation import Announcement
-from tests.disk.log.memory import MemoryDirectory
+from ostraka_server.replica.disk.store import MemoryFactory
+from ostraka_server.rules.paxos.formation import Announcement
+from tests.server.replica.disk.log.memory import MemoryDirectory
 
 IMAGES_KEPT = 5
 """Flushes are not synced, so a power loss can revert a store to any of this many recent flushes."""

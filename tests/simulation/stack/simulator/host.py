@@ -13,21 +13,21 @@ from typing import Any, cast
 
 from ostraka_server.api.etcd.grpc_port import CONVENTIONS, services_of
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
-from ostraka_server.calls.errors import RequestFailed
-from ostraka_server.calls.unsent import UnsentResponses
-from ostraka_server.config import Config
-from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
-from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.membership.directory import NodeId, NodeRecord
+from ostraka_server.base.config import Config
 from ostraka_server.node.etcd_ports import etcd_api
 from ostraka_server.node.node import Node
 from ostraka_server.node.surroundings import Surroundings
-from ostraka_server.peers.admission.identities import identity_of, log_key
-from ostraka_server.peers.admission.standing import NodeRemoved
-from ostraka_server.peers.unary import HEALTH_CHECK
-from ostraka_server.shard.group import Group
-from ostraka_server.status.serving import Serving
+from ostraka_server.replica.calls.errors import RequestFailed
+from ostraka_server.replica.calls.unsent import UnsentResponses
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.gateway.gateway import Gateway
+from ostraka_server.routing.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
+from ostraka_server.routing.peers.admission.identities import identity_of, log_key
+from ostraka_server.routing.peers.admission.standing import NodeRemoved
+from ostraka_server.routing.peers.unary import HEALTH_CHECK
+from ostraka_server.rules.membership.directory import NodeId, NodeRecord
+from ostraka_server.services.hosting.replicas import Replicas
+from ostraka_server.services.status.serving import Serving
 from ostraka_server.wire.replica_pb2 import Frame
 from tests.rigs.metered_stream import serve_metered
 from tests.simulation.clock import Clock, WallClock

@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.shard.budgets import ApplyBudget
+from ostraka_server.replica.shard.budgets import ApplyBudget
 from tests.simulation.coverage import REACHED
 
 LOWERED: Mapping[str, tuple[int, int]] = {
@@ -25,32 +25,32 @@ LOWERED: Mapping[str, tuple[int, int]] = {
     "ostraka._transport.connection.FRAME_BYTES_MAX": (10, 300),
     "ostraka._transport.connection.FRAME_CALLS_MAX": (1, 4),
     "ostraka._transport.connection.UNANSWERED_CALLS_MAX": (3, 30),
-    "ostraka_server.machine.lease.lessor.ENDED_MAX": (1, 2),
-    "ostraka_server.machine.lease.leases.STALE_MAX": (0, 3),
-    "ostraka_server.machine.lease.locks.FREE_MAX": (1, 2),
-    "ostraka_server.machine.lease.locks.WAITERS_MAX": (1, 3),
-    "ostraka_server.machine.mvcc.revision_times.POINTS_MAX": (4, 20),
-    "ostraka_server.machine.sessions.SESSIONS_MAX": (2, 8),
-    "ostraka_server.machine.sessions.SESSION_ANSWER_BYTES_MAX": (10, 500),
-    "ostraka_server.peers.connections.MESSAGES_BYTES_MAX": (50, 500),
-    "ostraka_server.shard.applier.BACKLOG_BYTES_MAX": (50, 1000),
-    "ostraka_server.shard.budgets.APPLY_MS_MAX": (1, 4),
-    "ostraka_server.shard.budgets.UNFLUSHED_BYTES_MAX": (5000, 50_000),
-    "ostraka_server.driver.driver.DECIDED_BYTES_MAX": (50, 1000),
-    "ostraka_server.shard.stepper.INBOX_BYTES_MAX": (500, 5000),
-    "ostraka_server.shard.reads.local_reads.PAGES_MAX": (1, 1),
-    "ostraka_server.shard.proposals.ENTRY_COMMANDS_MAX": (1, 4),
-    "ostraka_server.shard.snapshots.sink.MESSAGES_MAX": (1, 2),
-    "ostraka_server.shard.snapshots.source.REQUESTS_MAX": (1, 2),
+    "ostraka_server.rules.machine.lease.lessor.ENDED_MAX": (1, 2),
+    "ostraka_server.rules.machine.lease.leases.STALE_MAX": (0, 3),
+    "ostraka_server.rules.machine.lease.locks.FREE_MAX": (1, 2),
+    "ostraka_server.rules.machine.lease.locks.WAITERS_MAX": (1, 3),
+    "ostraka_server.rules.machine.mvcc.revision_times.POINTS_MAX": (4, 20),
+    "ostraka_server.rules.machine.sessions.SESSIONS_MAX": (2, 8),
+    "ostraka_server.rules.machine.sessions.SESSION_ANSWER_BYTES_MAX": (10, 500),
+    "ostraka_server.routing.peers.connections.MESSAGES_BYTES_MAX": (50, 500),
+    "ostraka_server.replica.shard.applier.BACKLOG_BYTES_MAX": (50, 1000),
+    "ostraka_server.replica.shard.budgets.APPLY_MS_MAX": (1, 4),
+    "ostraka_server.replica.shard.budgets.UNFLUSHED_BYTES_MAX": (5000, 50_000),
+    "ostraka_server.replica.driver.driver.DECIDED_BYTES_MAX": (50, 1000),
+    "ostraka_server.replica.shard.stepper.INBOX_BYTES_MAX": (500, 5000),
+    "ostraka_server.replica.shard.reads.local_reads.PAGES_MAX": (1, 1),
+    "ostraka_server.replica.shard.proposals.ENTRY_COMMANDS_MAX": (1, 4),
+    "ostraka_server.replica.shard.snapshots.sink.MESSAGES_MAX": (1, 2),
+    "ostraka_server.replica.shard.snapshots.source.REQUESTS_MAX": (1, 2),
     "ostraka_server.api.v1.exchange_service.ITERATION_CALLS_MAX": (1, 4),
-    "ostraka_server.disk.store.blocks.BLOCK_ROWS_MAX": (2, 5),
-    "ostraka_server.disk.store.past.MERGED_ROWS_MAX": (10, 30),
-    "ostraka_server.disk.store.past.RUN_ROWS_MAX": (4, 20),
-    "ostraka_server.shard.proposals.SMALL_RENEWAL_MAX": (0, 1),
-    "ostraka_server.shard.proposals.BULK_LEASES_MAX": (1, 3),
-    "ostraka_server.machine.lease.lessor.ENDED_BEFORE_COMMANDS_MAX": (0, 1),
-    "ostraka_server.driver.driver.LOG_BACKLOG_BYTES_MAX": (50, 1000),
-    "ostraka_server.gateway.pacing.WINDOW_BYTES_MIN": (2000, 8000),
+    "ostraka_server.replica.disk.store.blocks.BLOCK_ROWS_MAX": (2, 5),
+    "ostraka_server.replica.disk.store.past.MERGED_ROWS_MAX": (10, 30),
+    "ostraka_server.replica.disk.store.past.RUN_ROWS_MAX": (4, 20),
+    "ostraka_server.replica.shard.proposals.SMALL_RENEWAL_MAX": (0, 1),
+    "ostraka_server.replica.shard.proposals.BULK_LEASES_MAX": (1, 3),
+    "ostraka_server.rules.machine.lease.lessor.ENDED_BEFORE_COMMANDS_MAX": (0, 1),
+    "ostraka_server.replica.driver.driver.LOG_BACKLOG_BYTES_MAX": (50, 1000),
+    "ostraka_server.routing.gateway.pacing.WINDOW_BYTES_MIN": (2000, 8000),
 }
 """The range of each lowered value. Other limits are left out because they depend on each other or on the config."""
 

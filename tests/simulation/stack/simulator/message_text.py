@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from google.protobuf.message import DecodeError
 
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
-from ostraka_server.driver.codec import MalformedMessage, decode
-from ostraka_server.peers.frames import FrameReader, MalformedFrame
+from ostraka_server.replica.driver.codec import MalformedMessage, decode
+from ostraka_server.routing.peers.frames import FrameReader, MalformedFrame
 
 CHARACTERS_MAX = 300
 """The length limit for the description of one message."""

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 from random import Random
 from typing import Protocol
 
-from ostraka_server.peers.frames import FrameReader
+from ostraka_server.routing.peers.frames import FrameReader
 from ostraka_server.wire.replica_pb2 import Frame
 from tests.simulation.faults import Fault
 from tests.simulation.network import FLICKER_LOSS, Conditions, Network

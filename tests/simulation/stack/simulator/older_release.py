@@ -7,11 +7,11 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from ostraka_server.levels import MINIMUM
+from ostraka_server.base.levels import MINIMUM
+from ostraka_server.base.values import Entry
 from ostraka_server.node.node import Node
-from ostraka_server.peers.admission.member_levels import SupportedLevel
-from ostraka_server.shard.group import Group
-from ostraka_server.values import Entry
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.peers.admission.member_levels import SupportedLevel
 from ostraka_server.wire.entry_pb2 import Entry as Payload
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.simulation.violation import Violation

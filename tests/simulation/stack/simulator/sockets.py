@@ -1,14 +1,14 @@
-"""Simulated connections between replicas, which replace `ostraka_server.peers.sockets`."""
+"""Simulated connections between replicas, which replace `ostraka_server.routing.peers.sockets`."""
 
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.commands.table import SPECS
-from ostraka_server.config import Address
-from ostraka_server.peers.frames import FrameReader
-from ostraka_server.peers.sockets import CONNECT_TIMEOUT_S, UNACKNOWLEDGED_MAX_MS, Listener
+from ostraka_server.base.config import Address
+from ostraka_server.routing.peers.frames import FrameReader
+from ostraka_server.routing.peers.sockets import CONNECT_TIMEOUT_S, UNACKNOWLEDGED_MAX_MS, Listener
+from ostraka_server.rules.commands.table import SPECS
 from tests.simulation.recorder import Link
 from tests.simulation.stack.simulator.message_text import describe
 from tests.simulation.stack.simulator.process import Process, resolve
@@ -158,7 +158,7 @@ class Letter:
 
 
 class ProcessSockets:
-    """A simulated process's implementation of `ostraka_server.peers.sockets.Sockets`."""
+    """A simulated process's implementation of `ostraka_server.routing.peers.sockets.Sockets`."""
 
     def __init__(self, me: Host, process: Process, wires: Wires) -> None:
         self._me = me
@@ -186,7 +186,7 @@ class ProcessSockets:
 
 
 class SimulatedListener:
-    """See `ostraka_server.peers.sockets.Listener`."""
+    """See `ostraka_server.routing.peers.sockets.Listener`."""
 
     def __init__(self, host: Host, process: Process, make: Callable[[], asyncio.Protocol], address: Address) -> None:
         self.address = address

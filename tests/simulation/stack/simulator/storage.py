@@ -1,4 +1,4 @@
-"""A process's view of its host's disk, which replaces `ostraka_server.disk.directory.storage`."""
+"""A process's view of its host's disk, which replaces `ostraka_server.replica.disk.directory.storage`."""
 
 import asyncio
 import sqlite3
@@ -9,13 +9,13 @@ from random import Random
 from typing import Any, Protocol
 from zlib import crc32
 
-from ostraka_server.disk.directory.data_directory import REPLICA_ID_BITS
-from ostraka_server.disk.directory.disk_reserve import FreeSpace
-from ostraka_server.disk.files_in_use import FilesInUse
-from ostraka_server.disk.store import DiskFull, Image, MemoryFactory
-from ostraka_server.disk.store.snapshot import MemoryImage
-from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
-from tests.disk.log.memory import MemoryDirectory
+from ostraka_server.replica.disk.directory.data_directory import REPLICA_ID_BITS
+from ostraka_server.replica.disk.directory.disk_reserve import FreeSpace
+from ostraka_server.replica.disk.files_in_use import FilesInUse
+from ostraka_server.replica.disk.store import DiskFull, Image, MemoryFactory
+from ostraka_server.replica.disk.store.snapshot import MemoryImage
+from ostraka_server.rules.paxos.formation import Announcement, FormationStage, Identity
+from tests.server.replica.disk.log.memory import MemoryDirectory
 from tests.simulation.stack.simulator.disk import LATE_S, Disk
 from tests.simulation.stack.simulator.process import Process, resolve
 from tests.simulation.timeline import Timeline
@@ -192,7 +192,7 @@ class ProcessStorage:
 
 
 class ProcessRecord:
-    """See `ostraka_server.disk.directory.storage.Record`."""
+    """See `ostraka_server.replica.disk.directory.storage.Record`."""
 
     def __init__(self, disk: Disk, process: Process) -> None:
         assert disk.record is not None

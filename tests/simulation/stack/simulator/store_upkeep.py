@@ -7,10 +7,10 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.disk.store import MemoryFactory, key_index, sweeping
-from ostraka_server.disk.store.layout import Ledger, Thresholds
-from ostraka_server.disk.store.scrub import Scrub
-from ostraka_server.shard.checkpoint import reclaimer
+from ostraka_server.replica.disk.store import MemoryFactory, key_index, sweeping
+from ostraka_server.replica.disk.store.layout import Ledger, Thresholds
+from ostraka_server.replica.disk.store.scrub import Scrub
+from ostraka_server.replica.shard.checkpoint import reclaimer
 from tests.simulation.stack.simulator.disk import Disk
 
 EVENTS = MERGED, SWEPT, SCRUBBED = "rows merged", "rows swept", "scrub step"

@@ -6,9 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.shard.agenda import Duty
-from ostraka_server.shard.group import Group
+from ostraka_server.replica.shard.agenda import Duty
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.violation import Violation
 

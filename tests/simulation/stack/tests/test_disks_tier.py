@@ -2,8 +2,8 @@
 
 import pytest
 
-from ostraka_server.cluster.slow_node import SlowNode
-from ostraka_server.driver import driver
+from ostraka_server.replica.driver import driver
+from ostraka_server.services.cluster.slow_node import SlowNode
 from tests.simulation.stack.injectors import disks as injectors
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.simulator.disk import Stalls

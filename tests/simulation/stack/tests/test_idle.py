@@ -10,7 +10,7 @@ import ostraka
 import ostraka_server
 from ostraka.txn import Put
 from ostraka.v1.kv_pb2 import PutRequest
-from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
 from tests.audit import fields
 from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.stack.checkers import idle
@@ -21,45 +21,45 @@ from tests.simulation.violation import Violation
 pytestmark = pytest.mark.simulation
 
 NOT_IN_TABLES = {
-    "A1 compares the counters of stored data with the disk.": ("machine.", "disk.log."),
+    "A1 compares the counters of stored data with the disk.": ("rules.machine.", "replica.disk.log."),
     "The simulator does not run this code. See test_conservation.py for the HTTP/2 code.": (
         "api.grpc.builtin.",
         "api.http2.",
         "_transport.http2.",
         "api.etcd.http.",
         "api.capacity.ConnectionQuota._open",
-        "disk.store.",
-        "log_handler.",
+        "replica.disk.store.",
+        "base.log_handler.",
     ),
-    "These tools end with their work.": ("_cli.", "backup.", "testing."),
+    "These tools end with their work.": ("backup.", "testing."),
     "The counter is discarded with its stream, its call or its place in a queue.": (
         "_protocol.feed.order.Order.",
         "api.etcd.large.memory.MemoryReservation.size",
         "api.etcd.watch_outbox.WatchOutbox._size_bytes",
         "api.etcd.watch._WatchStream._future_starts",
         "api.etcd.watch._WatchStream._running_steps",
-        "coordination.ranges._PageBuilder._size_bytes",
-        "gateway.feeds.inbox.Inbox._size_bytes",
-        "gateway.pacing._Backlog.operations",
-        "gateway.pacing._Backlog.size_bytes",
-        "peers.frames.FrameReader._missing_bytes",
-        "peers.send_queue._Lane.size",
-        "shard.reservations.queues._KeyQueue.readers",
-        "shard.reservations.queues._KeyQueue.writers",
-        "shard.reservations.reservations._Reservation.retries",
+        "routing.coordination.ranges._PageBuilder._size_bytes",
+        "routing.gateway.feeds.inbox.Inbox._size_bytes",
+        "routing.gateway.pacing._Backlog.operations",
+        "routing.gateway.pacing._Backlog.size_bytes",
+        "routing.peers.frames.FrameReader._missing_bytes",
+        "routing.peers.send_queue._Lane.size",
+        "replica.shard.reservations.queues._KeyQueue.readers",
+        "replica.shard.reservations.queues._KeyQueue.writers",
+        "replica.shard.reservations.reservations._Reservation.retries",
     ),
     "It counts past events or retained data, and not pending work.": (
         "_core.routing.policies._Runs._reads_left",
-        "access.audit._Usage.total",
-        "activity.slow_log.SlowLog._lines",
+        "services.access.audit._Usage.total",
+        "routing.activity.slow_log.SlowLog._lines",
         "api.grpc.orca.Trailers._sent",
-        "disk.directory.disk_reserve.DiskReserve._unmeasured_bytes",
-        "gateway.admission.Admission._decoded_rejections",
+        "replica.disk.directory.disk_reserve.DiskReserve._unmeasured_bytes",
+        "routing.gateway.admission.Admission._decoded_rejections",
         "integrations._outages.Breaker._idle_probes",
         "_aio.queue.worker_executors.ExecutorCalls._idle_threads",
-        "shard.watches.buffer._BufferSegment.size_bytes",
-        "shard.watches.omitted.OmittedChanges._exact_bytes",
-        "shard.watches.omitted.OmittedChanges.size_bytes",
+        "replica.shard.watches.buffer._BufferSegment.size_bytes",
+        "replica.shard.watches.omitted.OmittedChanges._exact_bytes",
+        "replica.shard.watches.omitted.OmittedChanges.size_bytes",
     ),
     "I1 compares it with the number of open streams.": ("api.capacity.LongRpcs._by_method",),
 }

@@ -38,8 +38,8 @@ async def pretend_to_renew(call, request):
 BUGS = {
     "L4": patch.object(LeaseKeeper, "name_shards", lambda *_: ()),
     "L5": patch.object(LeaseCall, "revoke", revoke_in_first_shard),
-    "L5 by id": patch("ostraka_server.gateway.leases._LeaseRequest.revoke", revoke_by_id_in_first_shard),
-    "L4 by id": patch("ostraka_server.gateway.leases._LeaseRequest.renew", pretend_to_renew),
+    "L5 by id": patch("ostraka_server.routing.gateway.leases._LeaseRequest.revoke", revoke_by_id_in_first_shard),
+    "L4 by id": patch("ostraka_server.routing.gateway.leases._LeaseRequest.renew", pretend_to_renew),
     "L6": patch.object(LeaseKeeper, "_renew", AsyncMock(return_value=False)),
 }
 

@@ -8,7 +8,7 @@ import pytest
 from ostraka._core.calls.failover import Failover
 from ostraka._core.routing.nodes import Nodes
 from ostraka.txn import Put
-from ostraka_server.peers.links import Links
+from ostraka_server.routing.peers.links import Links
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Injection
 from tests.simulation.stack.checkers import liveness

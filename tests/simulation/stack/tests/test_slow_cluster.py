@@ -20,10 +20,10 @@ from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka.v1.exchange_pb2 import Error
 from ostraka.v1.recovery_pb2 import RecoverRequest, RecoverResponse
 from ostraka.v1.top_pb2 import TopRequest
-from ostraka_server.admin.methods import METHODS
-from ostraka_server.commands.table import SPECS
-from ostraka_server.config import Placement
-from ostraka_server.gateway.executor import LocalExecutor
+from ostraka_server.api.admin.methods import METHODS
+from ostraka_server.base.config import Placement
+from ostraka_server.routing.gateway.executor import LocalExecutor
+from ostraka_server.rules.commands.table import SPECS
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers import backups
 from tests.simulation.stack.helpers.access_setup import new_user

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ostraka_server.machine import Machine
+from ostraka_server.rules.machine import Machine
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.violation import Violation
 

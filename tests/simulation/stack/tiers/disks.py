@@ -16,11 +16,11 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from ostraka._cli.survey import survey
 from ostraka._protocol.health.verdict import verdict_of
 from ostraka.errors import ChangeIncomplete, ChangeRejected, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import Shard
-from ostraka_server.hosting.disk_speed import LONG_SYNC_REPORTED_S, LONG_SYNC_S
+from ostraka_cli.cluster.survey import survey
+from ostraka_server.services.hosting.disk_speed import LONG_SYNC_REPORTED_S, LONG_SYNC_S
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack.helpers.membership import pending

@@ -14,8 +14,8 @@ from functools import partial
 from itertools import combinations
 from unittest.mock import patch
 
-from ostraka_server.cluster import leader_balancer, slow_node
-from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.routing.gateway.routing import SYSTEM_GROUP
+from ostraka_server.services.cluster import leader_balancer, slow_node
 from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
 from tests.simulation.recorder import Recorder

@@ -21,10 +21,10 @@ from typing import ClassVar
 from unittest.mock import patch
 
 from ostraka.errors import OstrakaError
-from ostraka_server.config import Log
-from ostraka_server.gateway.routing import SYSTEM_GROUP
-from ostraka_server.paxos.messages import Accept, Decided, Message
-from ostraka_server.shard.stepper import Stepper
+from ostraka_server.base.config import Log
+from ostraka_server.replica.shard.stepper import Stepper
+from ostraka_server.routing.gateway.routing import SYSTEM_GROUP
+from ostraka_server.rules.paxos.messages import Accept, Decided, Message
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Plan
 from tests.simulation.recorder import Recorder

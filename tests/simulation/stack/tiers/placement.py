@@ -6,7 +6,7 @@ Nodes count as dead after a few seconds, so ordinary crashes and partitions star
 from collections.abc import Mapping
 from dataclasses import replace
 
-from ostraka_server.config import Placement
+from ostraka_server.base.config import Placement
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Injection, draw_injections
 from tests.simulation.recorder import Recorder

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from random import Random
 
-from ostraka_server.config import Limits, Log, Paxos, Placement, Store
+from ostraka_server.base.config import Limits, Log, Paxos, Placement, Store
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions, draw_conditions
 from tests.simulation.plan import Plan, draw_faults, draw_injections

@@ -6,8 +6,8 @@ from dataclasses import replace
 from random import Random
 from unittest.mock import patch
 
-from ostraka_server.paxos import follower
-from ostraka_server.peers import send_queue, send_window
+from ostraka_server.routing.peers import send_queue, send_window
+from ostraka_server.rules.paxos import follower
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack.injectors.withheld_plans import Withholding

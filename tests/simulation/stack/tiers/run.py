@@ -11,9 +11,9 @@ from unittest.mock import patch
 from ostraka.aio import Client
 from ostraka.errors import NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
-from ostraka_server.config import Access, Placement
-from ostraka_server.coordination.txn import attempt
-from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
+from ostraka_server.base.config import Access, Placement
+from ostraka_server.routing.coordination.txn import attempt
+from ostraka_server.routing.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from tests.simulation.coverage import MET
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Nemesis

@@ -14,11 +14,11 @@ from unittest.mock import patch
 from ostraka._core.calls.watching import WatchSource
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest
-from ostraka_server.gateway.feeds.subscription import FeedSubscription
-from ostraka_server.machine import Machine, ScanBudget
-from ostraka_server.shard.group import Group
-from ostraka_server.shard.watches.buffer import BUFFERS_BYTES_MAX, ChangeBuffer, ChangeBuffers
-from ostraka_server.shard.watches.watches import Watches
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.replica.shard.watches.buffer import BUFFERS_BYTES_MAX, ChangeBuffer, ChangeBuffers
+from ostraka_server.replica.shard.watches.watches import Watches
+from ostraka_server.routing.gateway.feeds.subscription import FeedSubscription
+from ostraka_server.rules.machine import Machine, ScanBudget
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack.checkers.decided_changes import DecidedChanges
@@ -40,12 +40,21 @@ BUFFERS_BYTES = 1, 4 * KiB, 20 * KiB, BUFFERS_BYTES_MAX
 LOWERED: tuple[dict[str, float], ...] = (
     {"ostraka._protocol.feed.feed.INITIAL_PAGE_KEYS": 3},
     {"ostraka._protocol.feed.order.HELD_EVENTS_MAX": 3},
-    {"ostraka_server.machine.mvcc.change_scan.OVERLAY_KEYS_PER_STEP": 2},
-    {"ostraka_server.machine.mvcc.change_scan.STORED_KEYS_PER_QUERY": 4},
-    {"ostraka_server.disk.store.past.MERGED_ROWS_MAX": 4, "ostraka_server.disk.store.past.RUN_ROWS_MAX": 4},
-    {"ostraka_server.shard.watches.watches.WAIT_S_MAX": 1.5, "ostraka_server.shard.watches.watches.UNWATCHED_S": 3.0},
-    {"ostraka_server.gateway.feeds.inbox.HELD_BYTES_MAX": 1500},
-    {"ostraka_server.gateway.feeds.feed.FULL_PAGES_MAX": 1, "ostraka_server.gateway.feeds.feed.PROGRESS_INTERVAL_S": 1},
+    {"ostraka_server.rules.machine.mvcc.change_scan.OVERLAY_KEYS_PER_STEP": 2},
+    {"ostraka_server.rules.machine.mvcc.change_scan.STORED_KEYS_PER_QUERY": 4},
+    {
+        "ostraka_server.replica.disk.store.past.MERGED_ROWS_MAX": 4,
+        "ostraka_server.replica.disk.store.past.RUN_ROWS_MAX": 4,
+    },
+    {
+        "ostraka_server.replica.shard.watches.watches.WAIT_S_MAX": 1.5,
+        "ostraka_server.replica.shard.watches.watches.UNWATCHED_S": 3.0,
+    },
+    {"ostraka_server.routing.gateway.feeds.inbox.HELD_BYTES_MAX": 1500},
+    {
+        "ostraka_server.routing.gateway.feeds.feed.FULL_PAGES_MAX": 1,
+        "ostraka_server.routing.gateway.feeds.feed.PROGRESS_INTERVAL_S": 1,
+    },
 )
 """Groups of constants with their lower values. Each group applies to half of the plans."""
 
@@ -98,7 +107,7 @@ def for_watches(plan: StackPlan) -> StackPlan:
 def _lowered(random: Random) -> Iterator[None]:
     buffers = partial(ChangeBuffers, random.choice(BUFFERS_BYTES))
     with ExitStack() as stack:
-        stack.enter_context(patch("ostraka_server.hosting.replicas.ChangeBuffers", buffers))
+        stack.enter_context(patch("ostraka_server.services.hosting.replicas.ChangeBuffers", buffers))
         for constants in LOWERED:
             for name, value in constants.items() if random.random() < 0.5 else ():
                 stack.enter_context(patch(name, value))

@@ -25,7 +25,7 @@ from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Error
 from ostraka.v1.kv_pb2 import GetRequest
 from ostraka.v1.watch_pb2 import WatchRequest
-from ostraka_server.peers.clock_offsets import DISTRUST_MS
+from ostraka_server.routing.peers.clock_offsets import DISTRUST_MS
 from tests.simulation.faults import Fault
 from tests.simulation.stack.checkers.deadlines import ends_the_run
 from tests.simulation.stack.helpers.access_setup import (

@@ -8,8 +8,8 @@ from random import Random
 from ostraka.checking import Outcome
 from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.machine.entry import decode_entry
+from ostraka_server.routing.gateway.routing import FIRST_GROUP
+from ostraka_server.rules.machine.entry import decode_entry
 from tests.rigs.witness import (
     Answer,
     Changed,

@@ -20,7 +20,6 @@ from google.protobuf.message import Message
 
 from ostraka._util.clock import Clock, next_turn, time_limit
 from ostraka.errors import Status
-from ostraka_server.access.guard import ClientCaller, Guard, client_caller
 from ostraka_server.api.capacity import LongRpcs, is_request, only_waits
 from ostraka_server.api.etcd.auth import authorization_of
 from ostraka_server.api.etcd.errors import EtcdError, Known, deadline_exceeded
@@ -35,8 +34,9 @@ from ostraka_server.api.grpc.context import size_of
 from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
 from ostraka_server.api.http.pages import PROMETHEUS_TEXT
 from ostraka_server.api.http.server import JSON, Exchange, Headers, HttpError, InvalidHttp, Page
-from ostraka_server.calls.unsent import ResponseBacklog
-from ostraka_server.config import Limits
+from ostraka_server.base.config import Limits
+from ostraka_server.replica.calls.unsent import ResponseBacklog
+from ostraka_server.services.access.guard import ClientCaller, Guard, client_caller
 
 PREFIXES: Final = ("/v3/", "/v3beta/", "/v3alpha/")
 

@@ -8,14 +8,14 @@ from http import HTTPStatus
 from typing import Final
 
 from ostraka._util.background import shielded
-from ostraka_server.access.guard import Guard
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.front_end import EtcdApi
 from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.maintenance import minor_release
 from ostraka_server.api.http.server import JSON, Page
-from ostraka_server.calls.call import NODE, acting_as
-from ostraka_server.calls.conditions import is_overloaded
+from ostraka_server.replica.calls.call import NODE, acting_as
+from ostraka_server.replica.calls.conditions import is_overloaded
+from ostraka_server.services.access.guard import Guard
 
 READ_TIMEOUT_S: Final = 5.0
 

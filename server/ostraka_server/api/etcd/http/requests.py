@@ -13,7 +13,7 @@ from ostraka.errors import Status
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.http.decoding import InvalidJson, Splitter, TooLarge, decode
 from ostraka_server.api.http.server import Exchange, HttpError
-from ostraka_server.calls.call import current_caller
+from ostraka_server.replica.calls.call import current_caller
 
 BODY_TIMEOUT_MS: Final = 30_000
 """The time within which a request must arrive completely. A stream may be idle for any time after its first request."""

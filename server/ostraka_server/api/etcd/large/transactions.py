@@ -18,8 +18,8 @@ from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.large.parts import Parted
 from ostraka_server.api.etcd.large.ranges import LargeResponse, copy_with
-from ostraka_server.commands.bounds import FROM_KEY_ON, key_bounds
-from ostraka_server.values import Bounds
+from ostraka_server.base.values import Bounds
+from ostraka_server.rules.commands.bounds import FROM_KEY_ON, key_bounds
 from ostraka_server.wire import etcd_pb2 as etcd
 
 _ROW_FIELDS = {"response_range": "kvs", "response_put": "prev_kv", "response_delete_range": "prev_kvs"}

@@ -3,7 +3,7 @@
 from math import inf
 from typing import Final
 
-from ostraka_server.calls.unsent import WRITE_TIMEOUT_MS
+from ostraka_server.replica.calls.unsent import WRITE_TIMEOUT_MS
 
 READ_BYTES_PER_S_MIN: Final = 16 << 10
 """The rate at which a client is assumed to read the output that precedes a ping."""

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Final
 
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX
-from ostraka_server.flow.estimates import DecayingRate
+from ostraka_server.base.flow.estimates import DecayingRate
 
 if TYPE_CHECKING:
     from ostraka_server.api.grpc.builtin.server import BuiltinServer

@@ -22,11 +22,11 @@ from ostraka_server.api.grpc.interceptor import Interceptor
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, RpcPolicy
 from ostraka_server.api.http2.protocol import Http2Settings
 from ostraka_server.api.http2.sockets import configure
-from ostraka_server.config import Address, Limits
-from ostraka_server.flow.budget import IterationBudget
-from ostraka_server.logging_setup import LogLimiter, fields
-from ostraka_server.tls import listening
-from ostraka_server.tls.certificates import Certificates
+from ostraka_server.base.config import Address, Limits
+from ostraka_server.base.flow.budget import IterationBudget
+from ostraka_server.base.logging_setup import LogLimiter, fields
+from ostraka_server.base.tls import listening
+from ostraka_server.base.tls.certificates import Certificates
 
 ITERATION_COST_MAX: Final = 1024
 """The cost of the input that all connections together may have in one iteration. `http2/protocol.py` defines costs."""

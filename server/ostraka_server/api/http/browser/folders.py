@@ -13,8 +13,8 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import GetsRequest, TtlRequest
 from ostraka_server.api.http.browser.reader import Reader
 from ostraka_server.api.http.browser.text import Document, name_of, path_of
-from ostraka_server.calls.conditions import is_temporary
-from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.replica.calls.conditions import is_temporary
+from ostraka_server.replica.calls.errors import RequestFailed
 
 PAGE_ENTRIES: Final = 50
 TAG_BYTES: Final = 8

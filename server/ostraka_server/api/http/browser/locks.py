@@ -18,11 +18,11 @@ from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka.v1.lock_pb2 import LockInfo, LockOwner, LocksRequest, LocksResponse
-from ostraka_server.activity.records import printable
 from ostraka_server.api.http.browser.reader import GatewayReader
 from ostraka_server.api.http.browser.text import Document, name_of
-from ostraka_server.calls.errors import RequestFailed, invalid
-from ostraka_server.status.locks import LOCKS_MAX, client_name
+from ostraka_server.replica.calls.errors import RequestFailed, invalid
+from ostraka_server.routing.activity.records import printable
+from ostraka_server.services.status.locks import LOCKS_MAX, client_name
 
 PAGE_LOCKS: Final = 50
 READ_ITEMS: Final = 250

@@ -13,7 +13,6 @@ from ostraka._util.parsing.addresses import host_and_port
 from ostraka.errors import Compacted
 from ostraka.v1.cluster_pb2 import Member
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.guard import ClientCaller, Guard
 from ostraka_server.api.http.browser.folders import folder_document
 from ostraka_server.api.http.browser.locks import lock_document, locks_document
 from ostraka_server.api.http.browser.queues import STATES, job_document, queue_document, queues_document
@@ -31,10 +30,11 @@ from ostraka_server.api.http.pages import (
     static_file,
 )
 from ostraka_server.api.http.server import Exchange, Page
-from ostraka_server.calls.call import NODE
-from ostraka_server.calls.errors import RequestFailed, invalid
-from ostraka_server.config import Config
-from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.base.config import Config
+from ostraka_server.replica.calls.call import NODE
+from ostraka_server.replica.calls.errors import RequestFailed, invalid
+from ostraka_server.routing.gateway.gateway import Gateway
+from ostraka_server.services.access.guard import ClientCaller, Guard
 
 _FILES: Final = ("data.css", "data.js", "values.js")
 

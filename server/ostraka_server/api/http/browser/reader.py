@@ -14,15 +14,15 @@ from ostraka.v1.access_pb2 import READ
 from ostraka.v1.common_pb2 import BOUNDED, COMPACTED
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
-from ostraka_server.access.guard import ClientCaller
-from ostraka_server.access.rights import Need
 from ostraka_server.api.http.page_server import CONNECTION_S
-from ostraka_server.calls.call import Caller
-from ostraka_server.calls.conditions import is_temporary
-from ostraka_server.calls.errors import RequestFailed
-from ostraka_server.commands.bounds import FROM_KEY_ON
-from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.unary import execute
+from ostraka_server.replica.calls.call import Caller
+from ostraka_server.replica.calls.conditions import is_temporary
+from ostraka_server.replica.calls.errors import RequestFailed
+from ostraka_server.routing.gateway.gateway import Gateway
+from ostraka_server.routing.gateway.unary import execute
+from ostraka_server.rules.commands.bounds import FROM_KEY_ON
+from ostraka_server.services.access.guard import ClientCaller
+from ostraka_server.services.access.rights import Need
 
 PAGE_S: Final = 1.5
 """The time after which a list ends early."""

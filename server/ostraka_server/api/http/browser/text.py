@@ -6,7 +6,7 @@ from typing import Final
 from urllib.parse import quote
 
 from ostraka._util.parsing.text import CONTROL_CLASS
-from ostraka_server.activity.records import printable
+from ostraka_server.routing.activity.records import printable
 
 type Document = dict[str, object]
 

@@ -18,7 +18,7 @@ from ostraka._aio.queue import Job, Queue
 from ostraka._protocol.queue_keys import Entry, Keys, take_id_of
 from ostraka.errors import OstrakaError, Permanent, QueueEmpty, Retryable
 from ostraka.txn import Increment, Put
-from ostraka_server.queues.matcher import Matcher
+from ostraka_server.services.queues.matcher import Matcher
 from tests.simulation.stack.simulator.cluster import SimulatedClient
 from tests.simulation.stack.workloads.recipes.context import Scene
 

@@ -1,0 +1,1 @@
+"""The commands for certificates, users, roles and tokens."""

@@ -1,0 +1,1 @@
+"""The commands that create, rotate, inspect and restore backups."""

@@ -1,0 +1,1 @@
+"""The commands that show the manual, the version and the shell completion."""

@@ -1,0 +1,1 @@
+"""The commands for locks, elections, semaphores and leases."""

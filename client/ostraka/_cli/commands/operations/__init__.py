@@ -1,1 +1,0 @@
-"""The commands that inspect, administer, back up and restore a cluster."""

@@ -1,1 +1,0 @@
-"""The commands for access control and certificates."""

@@ -1,1 +1,0 @@
-"""Imports the data of an etcd cluster, for `ostraka etcd import`. DESIGN.md has the invariants."""

@@ -1,0 +1,1 @@
+"""Settings, certificates, metrics, flow control and the values that all layers share."""

@@ -1,0 +1,1 @@
+"""Replicates, stores and serves the shards of this node."""

@@ -1,0 +1,61 @@
+"""Adds to a page of changes what a watch needs to order them: the stamp of each event, and the floor.
+
+`client/ostraka/_protocol/feed/DESIGN.md` explains both.
+"""
+
+from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
+from ostraka_server.replica.calls.change_responses import claims_of_query
+from ostraka_server.rules.commands.results import Rejected
+from ostraka_server.rules.machine import ChangePage, ChangeQuery, Machine
+
+
+def needs_stamps(query: ChangeQuery, page: ChangePage, machine: Machine) -> bool:
+    """Return whether the response to a query that asks for stamps must have them."""
+    if query.stamps != ChangesRequest.IF_NEEDED or query.is_clipped or machine.stamps.last_resolved > query.after:
+        return True
+    if query.from_key or page.next_key:  # A later page of the same revision may need them.
+        return True
+    return bool(machine.staging.claims) and machine.staging.claims.conflict_with(claims_of_query(query))
+
+
+def fill_order(response: ChangesResponse, query: ChangeQuery, page: ChangePage, machine: Machine) -> Rejected | None:
+    """Add the stamps and the floor to a response that has its events, or return an error if they were compacted."""
+    if machine.stamps.first is None:  # The shard is below feature level 18.
+        return None
+
+    stamps = machine.stamps.of_revisions(change[0] for change in page.changes)
+    # The buffer of recent changes can outlast a compaction, but the order of the changes would be a guess.
+    if page.changes and page.changes[0][0] not in stamps and (rejected := machine.check_changes(query.after)):
+        return rejected
+    for event, change in zip(response.events, page.changes, strict=True):
+        event.time, event.origin = stamps.get(change[0], (0, 0))
+
+    floor = _history_floor(response, query, page.through, machine)
+    response.floor = _staged_floor(response, query, floor, machine)
+    return None
+
+
+def _history_floor(response: ChangesResponse, query: ChangeQuery, through: int, machine: Machine) -> int:
+    """Return the earliest time of the revisions after `through`, disregarding the parts that are still staged."""
+    if through >= machine.revision:
+        return machine.timeline.now + 1
+
+    next_time = floor = machine.stamps.entry_time(through + 1)
+    for part, _ in machine.stamps.unresolved_at(next_time - 1):
+        if part.through <= through or part.time >= next_time:
+            continue
+        if query.stamps == ChangesRequest.LISTING_LATE:
+            response.late.add(after=max(through, part.after), through=part.through)
+        else:
+            floor = min(floor, part.time)
+    return floor
+
+
+def _staged_floor(response: ChangesResponse, query: ChangeQuery, floor: int, machine: Machine) -> int:
+    """Lower a floor to the earliest time at which a part that is staged on the keys can commit."""
+    if machine.staging.claims:
+        for stage in machine.staging.blocking(claims_of_query(query)):
+            if stage.time < floor:
+                floor = max(1, stage.time)  # A part from below feature level 17 has no time.
+                response.staged_by = stage.attempt.group
+    return floor

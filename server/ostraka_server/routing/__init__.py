@@ -1,0 +1,1 @@
+"""Takes a command to the shards that own its keys, on this node or on others."""

@@ -1,0 +1,1 @@
+"""The decisions of consensus, the state machine and placement, without I/O."""

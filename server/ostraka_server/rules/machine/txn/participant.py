@@ -1,0 +1,525 @@
+"""Applies single-shard transactions, and the steps of cross-shard transactions, to the state of one shard.
+
+Each handler takes the shard's revision and returns the new one, which is higher if a row has changed.
+
+A cross-shard transaction has one *part* for each shard. One shard, the *anchor*, decides the outcome. The others first
+*stage* (prepare) their parts, and hold *claims* (intents) on what those access until the outcome is known. Several such
+transactions can commit as a batch. Each is then a *member*, and its work in one shard is its *share*.
+
+The steps of one *attempt* to commit are:
+
+    stage     Each other shard executes its part, stores the writes without applying them, and takes the claims.
+    commit    The anchor executes and applies its own part, and records the ids of the staged parts that commit.
+    resolve   Each other shard applies or discards its stored writes, and releases the claims.
+    forget    The anchor removes its record, which `report_outcome` returns until then.
+
+The *id* of a staged part is the group and the slot of the entry that has staged it.
+
+No shard sees all compares, so the coordinator guesses which branch the transaction takes. If a shard finds the guess
+to be wrong, it changes nothing, and returns a `StagedResult` without an id. Its `held` says which groups of compares
+were true.
+"""
+
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+
+from ostraka.v1 import common_pb2
+from ostraka.v1.exchange_pb2 import TxnsRequest
+from ostraka.v1.kv_pb2 import Operation, TxnRequest
+from ostraka.v1.transaction_pb2 import (
+    Attempt,
+    CommitRequest,
+    ForgetRequest,
+    OutcomeRequest,
+    Part,
+    ResolveRequest,
+    Staged,
+    StageRequest,
+)
+from ostraka_server.base.levels import Level
+from ostraka_server.rules.commands.members import committed_parts, dated, keys_if_share, shares_of
+from ostraka_server.rules.commands.results import (
+    BatchResult,
+    CommitResult,
+    Done,
+    OutcomeResult,
+    Rejected,
+    Result,
+    StagedResult,
+    TxnResult,
+    content_bytes,
+)
+from ostraka_server.rules.commands.spans import of_part, of_transaction
+from ostraka_server.rules.commands.txn_validation import keys_if_simple
+from ostraka_server.rules.commands.validation import check_part
+from ostraka_server.rules.machine.claims import Claim, claims_in, claims_of_share, leases_in, of_lease, written_keys_in
+from ostraka_server.rules.machine.key_range import KeyRange
+from ostraka_server.rules.machine.lease.leases import Lease
+from ostraka_server.rules.machine.lease.lessor import Lessor
+from ostraka_server.rules.machine.mvcc.deleting import RowsToDelete
+from ostraka_server.rules.machine.mvcc.layers import Layers
+from ostraka_server.rules.machine.mvcc.stamps import Resolved, Stamps, origin_of
+from ostraka_server.rules.machine.mvcc.stepwise import Steps
+from ostraka_server.rules.machine.mvcc.timeline import Timeline
+from ostraka_server.rules.machine.mvcc.write_order import encode_order
+from ostraka_server.rules.machine.state_digest import StateDigest
+from ostraka_server.rules.machine.txn.evaluation import (
+    TXN_RESPONSE_BYTES_MAX,
+    apply_staged,
+    execute,
+    execute_part,
+    staged_writes,
+)
+from ostraka_server.rules.machine.txn.failed_parts import claims_if_failed, is_bound_to_fail
+from ostraka_server.rules.machine.txn.reading import LEASE_FIELDS, RowsSource, TxnView, compares_in, step_budget
+from ostraka_server.rules.machine.txn.staging import Stage, Staging, name_of
+from ostraka_server.rules.machine.txn.workspace import Workspace
+
+type Applied = tuple[Result, int]
+"""The result of a transaction command, and the shard's revision after that command."""
+
+BATCH_RESPONSE_BYTES_MAX = 256 << 10
+"""The approximate size that the responses to a batch of transactions share. It is part of the entry format.
+
+It is well below `SESSION_ANSWER_BYTES_MAX`, so that one large response does not cost the others their saved results.
+"""
+
+CLAIMED = Rejected(
+    common_pb2.CLAIMED,
+    "an unfinished cross-shard transaction holds keys, locks or leases that the request needs: try again",
+)
+_STAGED_ALREADY = Rejected(common_pb2.NOT_LEADER, "the transaction was already prepared in this shard: retry it")
+_DEPOSED = Rejected(
+    common_pb2.NOT_LEADER, "the coordinator of the transaction is no longer the leader: retry the transaction"
+)
+_NOT_SIMPLE = Rejected(common_pb2.INVALID, "the transaction cannot be part of a batch: send it separately")
+_RESERVED = Rejected(common_pb2.RESERVED, "another transaction has reserved a key that this one writes")
+
+
+class Participant:
+    """Executes one shard's local transactions, and its steps in the two-phase commit of cross-shard transactions."""
+
+    def __init__(
+        self,
+        key_range: KeyRange,
+        layers: Layers,
+        lessor: Lessor,
+        staging: Staging,
+        timeline: Timeline,
+        stamps: Stamps,
+        rows_at: RowsSource,
+        level: int,
+    ) -> None:
+        self._key_range = key_range
+        self._group = key_range.group
+        self._layers = layers
+        self._lessor = lessor
+        self._staging = staging
+        self._timeline = timeline
+        self._stamps = stamps
+        self._rows_at = rows_at
+        self._budget_slot = 0
+        self._budget = step_budget()
+        """The budget that the transactions of the entry at `_budget_slot` share."""
+        self._without_revision = 0, 0
+        """A slot, and the number of transactions that its entry has committed without writing in this shard."""
+        self.slot = 0
+        """The slot of the entry that is being applied."""
+        self.level = level
+        """The shard's feature level at that entry."""
+
+    def read(self, request: TxnRequest, revision: int, rows_at: RowsSource) -> Steps[TxnResult | Rejected]:
+        """Execute a read-only transaction at `revision`, which is the current one during its first step."""
+        compares = list(compares_in(request))
+        # Other entries may be applied between the steps. Locks have no history, so their tokens are taken now.
+        token_of = self._lessor.locks.token
+        tokens = {compare.key: token_of(compare.key) for compare in compares if compare.HasField("held")}
+        # Below feature level 10, old versions have no leases either, so compares of leases must not pause.
+        compares_in_one_step = not self._layers.keeps_leases and any(
+            compare.WhichOneof("target") in LEASE_FIELDS for compare in compares
+        )
+        view = TxnView(lambda: rows_at(revision), rows_at, step_budget(), tokens, compares_in_one_step)
+        return execute(request, Workspace(self._layers, revision), view, self._lessor, TXN_RESPONSE_BYTES_MAX)
+
+    def _view(self, workspace: Workspace) -> TxnView:
+        # The transactions of an entry share one budget, so that many small ones also pause.
+        if self._budget_slot != self.slot:
+            self._budget_slot = self.slot
+            self._budget = step_budget()
+        return TxnView(lambda: workspace, self._rows_at, self._budget)
+
+    def transact(
+        self, request: TxnRequest, revision: int, digest: StateDigest, bytes_max: int | None = None
+    ) -> Steps[tuple[TxnResult | Rejected, int]]:
+        """Execute a well-formed transaction. It fails without any effect if its response exceeds `bytes_max`."""
+        claims = self._staging.claims
+        if claims and claims.conflict_with(claims_in(of_transaction(request))):
+            return CLAIMED, revision
+
+        # The writes are buffered, so that an error in a later operation leaves the shard unchanged.
+        workspace = Workspace(self._layers, revision)
+        bytes_max = TXN_RESPONSE_BYTES_MAX if bytes_max is None else bytes_max
+        result = yield from execute(request, workspace, self._view(workspace), self._lessor, bytes_max)
+        if isinstance(result, Rejected):
+            return result, revision
+
+        revision = yield from self._write(workspace, digest, succeeded=result.succeeded)
+        return result, revision
+
+    def transact_each(self, request: TxnsRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Execute the transactions of a batch in order. One that fails has no effect, and the others continue."""
+        reserved = frozenset(request.reserved if self.level >= Level.RESERVATIONS else ())
+        results, revision = yield from self._transact_all(request.txns[:], keys_if_simple, revision, digest, reserved)
+        return BatchResult(revision, results), revision
+
+    def _transact_all(
+        self,
+        transactions: Iterable[TxnRequest],
+        keys_if_allowed: Callable[[TxnRequest], list[bytes] | None],
+        revision: int,
+        digest: StateDigest,
+        reserved: Container[int] = (),
+    ) -> Steps[tuple[list[TxnResult | Rejected], int]]:
+        """Execute transactions in order, and return their results and the new revision.
+
+        A transaction is rejected if its index is in `reserved`, or if `keys_if_allowed` returns None for it.
+        """
+        results: list[TxnResult | Rejected] = []
+        bytes_left = BATCH_RESPONSE_BYTES_MAX
+        for index, transaction in enumerate(transactions):
+            result: TxnResult | Rejected
+            if index in reserved:
+                result = _RESERVED
+            elif keys_if_allowed(transaction) is None:
+                result = _NOT_SIMPLE
+            else:
+                result, revision = yield from self.transact(transaction, revision, digest, bytes_left)
+
+            if type(result) is Rejected:
+                digest.reject(result.reason)
+            else:
+                bytes_left -= content_bytes(result)
+            results.append(result)
+        return results, revision
+
+    def _write(self, workspace: Workspace, digest: StateDigest, *, succeeded: bool = True) -> Steps[int]:
+        """Apply a transaction's buffered writes to the shard, and return the new revision."""
+        digest.transact(succeeded, len(workspace.writes))
+        for write in workspace.writes:
+            if isinstance(write, RowsToDelete):
+                yield from self._lessor.deleter.remove(write, workspace.revision, digest)
+            else:
+                row, prev = write
+                self._layers.put(row, prev)
+                digest.put(row)
+
+        # etcd's keys are in a pinned shard, and its watchers expect the events in the order of the writes.
+        # Testing the pin instead of the API also covers native transactions, and needs no field in the request.
+        if self._key_range.is_pinned and len(workspace.writes) > 1 and self.level >= Level.WRITE_ORDER:
+            self._record_order(workspace)
+        if not (workspace.leased_puts or self._lessor.leases.attached):  # This is the common case.
+            return workspace.revision
+
+        # A lease may lose its last key to one put and get a new key from a later one, so it must not end in between.
+        used_leases = {lease.id for _, lease in workspace.leased_puts}
+        for put, lease in workspace.leased_puts:
+            self._lessor.attach(put.key, put.value, lease, digest, spared=used_leases)
+
+        # Every other key that was put or deleted leaves its lease.
+        leased_keys = {put.key for put, _ in workspace.leased_puts}
+        self._lessor.leases.detach(key for key in workspace.changed_keys if key not in leased_keys)
+        for write in workspace.writes:
+            if isinstance(write, RowsToDelete) and write.is_large:
+                yield from self._lessor.leases.detach_large(write)
+        return workspace.revision
+
+    def _record_order(self, workspace: Workspace) -> None:
+        """Record the order of a transaction's writes, each of which is identified by its lowest and highest key."""
+        spans = []
+        for write in workspace.writes:
+            if isinstance(write, RowsToDelete):
+                spans.append((write.rows[0].key, write.rows[-1].key))
+            else:
+                row, _ = write
+                spans.append((row.key, row.key))
+        if (order := encode_order(spans)) is not None:
+            self._layers.set_order(workspace.revision, order)
+
+    def stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Prepare this shard's part of a cross-shard transaction, which is the first phase of its commit.
+
+        The part is executed, but its writes are only stored. Its claims keep the results valid until `resolve`.
+        """
+        part = request.part
+        attempt = request.attempt
+        if self._is_batch(part):
+            return (yield from self._stage_batch(request, revision, digest))
+        if (rejected := check_part(part)) is not None:
+            return rejected, revision
+
+        wanted = tuple(claims_in(of_part(part)))
+        if self._must_wait(request, wanted):
+            return CLAIMED, revision
+
+        duplicate = self._staged_by_this_entry(attempt)
+        workspace = Workspace(self._layers, revision)
+        if duplicate is not None:  # The coordinator may use either response, so both must report the same leases.
+            workspace.staged_leases = self._leases_of(duplicate)
+        executed = yield from execute_part(part, workspace, self._view(workspace), self._lessor)
+        if isinstance(executed, Rejected):
+            return executed, revision
+        if executed.is_wrong_guess:
+            return StagedResult(revision, group=0, slot=0, held=executed.held, results=()), revision
+        if executed.failure is not None:
+            return self._stage_failed(request, executed.held, executed.failure, revision, digest), revision
+
+        # If the first copy has weaker claims, it was staged as a failed part. A commit of its id would write nothing.
+        if duplicate is not None and self.level >= Level.FAILED_PARTS and not set(wanted) <= set(duplicate.claimed):
+            return _STAGED_ALREADY, revision
+
+        # Staging a write already raises the revision. A replica that has reached that revision knows the claims, so
+        # its reads wait until the part is resolved.
+        revision = workspace.revision
+        stage = duplicate
+        if stage is None:
+            lease_claims = self._grant_new_leases(workspace, digest)
+            writes = staged_writes(part.operations, workspace)
+            stage = Stage(attempt, self._group, self.slot, (*wanted, *lease_claims), writes, time=self._timeline.now)
+            self._staging.stage(stage)
+        digest.stage(b"staged", stage.name)
+        return StagedResult(revision, self._group, self.slot, executed.held, executed.results), revision
+
+    def _must_wait(self, request: StageRequest, wanted: Sequence[Claim]) -> bool:
+        """Return whether a part that has the claims `wanted` if it succeeds conflicts with another attempt."""
+        claims = self._staging.claims
+        if not claims:
+            return False
+        attempt_name = name_of(request.attempt)
+        if not claims.conflict_with(wanted, ignoring=attempt_name):
+            return False
+
+        # Parts that fail at the same counter only read it, so they need not wait for each other.
+        if is_bound_to_fail(request.part, self._layers.get, self._lessor.counters, self.level):
+            return claims.conflict_with(claims_if_failed(wanted), ignoring=attempt_name)
+        return True
+
+    def _staged_by_this_entry(self, attempt: Attempt) -> Stage | None:
+        """Return the part that a copy of the request has staged in this entry, which gives both the same id."""
+        for stage in self._staging.of(attempt):
+            if stage.group == self._group and stage.slot == self.slot:
+                return stage
+        return None
+
+    def _stage_failed(
+        self, request: StageRequest, held: Sequence[bool], error: Rejected, revision: int, digest: StateDigest
+    ) -> Result:
+        """Stage a part in which an operation has failed as a read, so that the error stays true until `resolve`."""
+        # A transaction without compares depends on nothing else, so its error needs no claims.
+        if self.level < Level.FAILED_PARTS or not request.part.checks:
+            return error
+
+        stage = self._staged_by_this_entry(request.attempt)
+        if stage is None:
+            claimed = claims_if_failed(claims_in(of_part(request.part)))
+            stage = Stage(request.attempt, self._group, self.slot, claimed, writes=[], time=self._timeline.now)
+            self._staging.stage(stage)
+        digest.stage(b"staged", stage.name)
+        digest.reject(error.reason)
+        return StagedResult(revision, self._group, self.slot, held, results=(), failure=error)
+
+    def _is_batch(self, part: Part) -> bool:
+        return bool(part.members) and self.level >= Level.CROSS_SHARD_BATCHES
+
+    def _stage_batch(self, request: StageRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Stage those members of a batch whose compares are true, and that neither conflict nor fail."""
+        if self._staging.of(request.attempt):
+            return _STAGED_ALREADY, revision  # In the same entry, a copy would have the same id but other members.
+
+        claims = self._staging.claims
+        claimed: dict[bytes, Claim] = {}
+        writes: list[Operation] = []
+        write_members: list[int] = []  # The member to which each write belongs.
+        results: dict[int, TxnResult] = {}
+        bytes_left = BATCH_RESPONSE_BYTES_MAX
+        staged_revision = revision
+
+        for member, share in shares_of(request.part):
+            if keys_if_share(share) is None:
+                continue
+            # The commit may apply any subset of the members, so none of them may depend on another.
+            wanted = claims_of_share(share)
+            if (claims and claims.conflict_with(wanted)) or _conflicts_within(wanted, claimed):
+                continue
+
+            workspace = Workspace(self._layers, revision)
+            result = yield from execute(share, workspace, self._view(workspace), self._lessor, bytes_left)
+            if isinstance(result, Rejected):
+                continue
+            results[member] = result
+            bytes_left -= content_bytes(result)
+
+            if result.succeeded:
+                member_writes = staged_writes(share.then[:], workspace)
+                writes += member_writes
+                write_members += [member] * len(member_writes)
+                claimed.update((claim.start, claim) for claim in wanted)
+                staged_revision = max(staged_revision, workspace.revision)
+
+        time = self._timeline.now
+        stage = Stage(request.attempt, self._group, self.slot, tuple(claimed.values()), writes, write_members, time)
+        self._staging.stage(stage)
+        digest.stage(b"staged", stage.name)
+        staged = StagedResult(staged_revision, self._group, self.slot, (), list(results.values()), tuple(results))
+        return staged, staged_revision
+
+    def _grant_new_leases(self, workspace: Workspace, digest: StateDigest) -> list[Claim]:
+        """Grant the leases that the updates of a part create, and return the claims (intents) that keep them alive.
+
+        The client may renew such a lease as soon as it has the response, which can be before the part is resolved.
+        """
+        leases = self._lessor.leases
+        granted = []
+        for _, lease in workspace.leased_puts:
+            if leases.is_free(lease.id):
+                leases.insert(lease)
+                digest.lease(lease.id, lease.deadline_ms, lease.owner)
+                granted.append(lease)
+        return [of_lease(lease.id, writes=False) for lease in granted]
+
+    def _leases_of(self, stage: Stage) -> dict[bytes, Lease]:
+        """Return the lease to which a staged part attaches each of its leased keys."""
+        leases = {}
+        for write in stage.writes:
+            # Any other kind of write reads as lease 0, which does not exist.
+            lease = self._lessor.leases.get(write.leased_put.lease)
+            if lease is not None:
+                leases[write.leased_put.put.key] = lease
+        return leases
+
+    def commit(self, request: CommitRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Decide a cross-shard transaction in its anchor, after all other shards have staged their parts.
+
+        The anchor's own part needs no staging, because the transaction commits exactly if that part succeeds here.
+        """
+        attempt = request.attempt
+        # A later leader may already have reported the attempt as aborted.
+        if not self._staging.may_commit(attempt):
+            return _DEPOSED, revision
+        if self._is_batch(request.part):
+            return (yield from self._commit_batch(request, revision, digest))
+        if (rejected := check_part(request.part)) is not None:
+            return rejected, revision
+
+        claims = self._staging.claims
+        if claims and claims.conflict_with(claims_in(of_part(request.part)), ignoring=name_of(attempt)):
+            return CLAIMED, revision
+
+        workspace = Workspace(self._layers, revision)
+        executed = yield from execute_part(request.part, workspace, self._view(workspace), self._lessor)
+        if isinstance(executed, Rejected):
+            return executed, revision
+        if executed.is_wrong_guess:
+            return StagedResult(revision, group=0, slot=0, held=executed.held, results=()), revision
+        if executed.failure is not None:
+            return executed.failure, revision
+        if request.HasField("out_of_bounds"):
+            # Another shard has reported this error. It passes through the anchor so that the session saves it.
+            error = request.out_of_bounds
+            return Rejected(common_pb2.OUT_OF_BOUNDS, error.message, key=error.key, number=error.number), revision
+        if request.HasField("failure"):
+            return Rejected(request.failure.detail.reason, request.failure.message), revision
+
+        digest.stage(b"commits", name_of(attempt))
+        revision_before = revision
+        revision = yield from self._write(workspace, digest)
+        time = self._timeline.now
+        if request.staged:
+            # With this record, the other shards learn the outcome even if the coordinator crashes.
+            self._record_commit(attempt, request.staged, [self._origin(revision_before, revision)])
+        return CommitResult(revision, attempt, executed.results, request.others, time=time), revision
+
+    def _commit_batch(self, request: CommitRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Execute the anchor's share of each member of a batch, which commits the member if that share succeeds."""
+        attempt = request.attempt
+        shares = dict(shares_of(request.part))
+        digest.stage(b"commits", name_of(attempt))
+        reached = revision
+        outcomes, revision = yield from self._transact_all(shares.values(), keys_if_share, revision, digest)
+        by_member = zip(shares, outcomes, strict=True)
+        results = {member: outcome for member, outcome in by_member if type(outcome) is TxnResult}
+
+        time = self._timeline.now
+        if request.staged:
+            origins = {}
+            for member, result in results.items():
+                if result.succeeded:
+                    origins[member] = self._origin(reached, result.revision)
+                reached = result.revision
+            self._record_commit(attempt, committed_parts(request, list(origins)), list(origins.values()))
+        return CommitResult(revision, attempt, list(results.values()), request.others, tuple(results), time), revision
+
+    def _origin(self, revision_before: int, revision: int) -> int:
+        """Return the origin of a transaction that the current entry has committed (`machine/mvcc/stamps.py`)."""
+        if revision > revision_before:
+            return origin_of(revision)
+        slot, count = self._without_revision
+        count = count + 1 if slot == self.slot else 1
+        self._without_revision = self.slot, count
+        return origin_of(revision, count)
+
+    def _record_commit(self, attempt: Attempt, parts: Iterable[Staged], origins: Sequence[int]) -> None:
+        self._staging.commit(attempt, dated(parts, self._timeline.now, origins if self.level >= Level.STAMPS else ()))
+
+    def resolve(self, request: ResolveRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Apply or discard the parts that an attempt has staged here, and release their claims.
+
+        Only the parts that the commit lists are applied, so a request that lists none aborts the attempt.
+        """
+        committed = {(part.group, part.slot): part for part in request.staged}
+        for stage in self._staging.of(request.attempt):
+            staged = committed.get((stage.group, stage.slot))
+            if staged is not None:
+                # Each member of a batch gets a revision of its own.
+                revision_before = revision
+                origins = []
+                for writes, origin in stage.committed_writes(staged):
+                    workspace = Workspace(self._layers, revision)
+                    yield from apply_staged(writes, workspace, self._lessor)
+                    previous = revision
+                    revision = yield from self._write(workspace, digest)
+                    if revision > previous:
+                        origins.append(origin)
+                if origins:
+                    # A commit has no time if its anchor was still at an earlier feature level.
+                    time = max(staged.time, stage.time)
+                    if self.level >= Level.STAMPS:
+                        self._stamps.note_resolved(
+                            Resolved(revision_before, origins, min(time, self._timeline.now), stage.time)
+                        )
+                    else:
+                        self._timeline.note_resolved(time, revision, written_keys_in(stage.claimed))
+                    self._lessor.counters.note_resolved(stage.slot, stage.writes, revision)
+
+            digest.stage(b"ended", stage.name)
+            self._staging.end(stage)
+
+            # Only the claim may have kept a lease without keys alive, such as one that an aborted update has created.
+            if self.level >= Level.UPDATES:
+                for lease_id in leases_in(stage.claimed):
+                    self._lessor.leases.end_if_unused(lease_id)
+        return Done(revision), revision
+
+    def report_outcome(self, request: OutcomeRequest, revision: int, digest: StateDigest) -> Applied:
+        """Report whether a cross-shard transaction attempt has committed. If it has not, it never will after this."""
+        return OutcomeResult(revision, self._staging.committed(request.attempt)), revision
+
+    def forget(self, request: ForgetRequest, revision: int, digest: StateDigest) -> Applied:
+        """Remove the commit records of attempts that every shard has resolved, so that none needs their outcome."""
+        self._staging.forget(request.attempts)
+        for attempt in request.attempts:
+            digest.stage(b"forgot", name_of(attempt))
+        return Done(revision), revision
+
+
+def _conflicts_within(wanted: Iterable[Claim], claimed: Mapping[bytes, Claim]) -> bool:
+    """Return whether a member's claims conflict with those of the earlier members, which are indexed by their start."""
+    return any(claim.start in claimed and claim.conflicts_with(claimed[claim.start]) for claim in wanted)

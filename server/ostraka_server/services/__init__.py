@@ -1,0 +1,1 @@
+"""The services that manage the cluster's nodes, shards and users, and report on them."""

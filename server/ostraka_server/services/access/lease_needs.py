@@ -1,0 +1,177 @@
+"""Finds the permissions that a user lacks for what a lease holds: `lock` on its lock, and `write` on its keys.
+
+A lease whose keys are in several shards has a *copy* in each of them.
+"""
+
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from ostraka._protocol.key_ranges import SMALLEST_KEY
+from ostraka._util.background import Background
+from ostraka._util.clock import Clock
+from ostraka.v1.access_pb2 import LOCK, WRITE
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.lease_pb2 import LeaseKeysRequest, RenewRequest
+from ostraka_server.replica.calls.call import NODE
+from ostraka_server.replica.shard.group import Group
+from ostraka_server.routing.gateway.gateway import Gateway
+from ostraka_server.routing.gateway.unary import execute
+from ostraka_server.rules.machine.lease.leases import Lease
+from ostraka_server.services.access.rights import Need, Rights
+
+FETCH_TIMEOUT_S: Final = 2.0
+"""The timeout of a request for a copy on another node."""
+
+COPY_LIFETIME_S: Final = 10.0
+"""How long such a copy is used. It must last until the client repeats its request, which may name many leases."""
+
+
+class NotKnownYet(Exception):
+    """The check needs a copy of the lease or a version of the policy that this node has not received yet."""
+
+
+class _Copy(NamedTuple):
+    """The lock and the sorted keys of a lease in one shard, and the other shards that it names."""
+
+    lock: bytes = b""
+    keys: Sequence[bytes] = ()
+    also: Sequence[int] = ()
+
+
+class LeaseNeeds:
+    """Compares the contents of a lease in all shards with a user's rights."""
+
+    def __init__(self, groups: Mapping[int, Group], gateway: Gateway, clock: Clock) -> None:
+        """`groups` is the live mapping of this node's replicas."""
+        self._groups = groups
+        self._gateway = gateway
+        self._clock = clock
+        self._fetched: dict[tuple[int, int], _Copy | None] = {}
+        """The copies on other nodes, by shard and lease. None stands for a request in flight."""
+        self._background = Background()
+
+    def missing_to_own(self, rights: Rights, shard: int, lease: Lease) -> Need | None:
+        """Like `missing_to_keep`, for all copies, because the lease ends with any of them. Raises NotKnownYet."""
+        need = missing_to_keep(rights, lease)
+        if need is not None:
+            return need
+
+        # Each copy names further ones. A missing copy does not end the search, so that all are requested together.
+        seen = {shard}
+        unvisited = list(lease.also)
+        is_complete = True
+        while unvisited:
+            other = unvisited.pop()
+            if other in seen:
+                continue
+            seen.add(other)
+
+            copy = self._copy_in(other, lease.id)
+            if copy is None:
+                is_complete = False
+                continue
+            need = _missing_for_lock(rights, copy.lock) or _missing_for_keys(rights, copy.keys)
+            if need is not None:
+                return need
+            unvisited += copy.also
+
+        if not is_complete:
+            raise NotKnownYet
+        return None
+
+    def _copy_in(self, shard: int, lease: int) -> _Copy | None:
+        """Return what a lease holds in another shard, or request it and return None."""
+        group = self._groups.get(shard)
+        if group is not None and group.has_state:
+            found = group.machine.lessor.leases.get(lease)
+            if found is not None:
+                return _Copy(found.lock, found.sorted_keys(), found.also)
+
+        if (shard, lease) not in self._fetched:
+            start = next((info.start for info in self._gateway.layout.shards if info.shard == shard), None)
+            if start is None:  # A client has named a shard that does not exist.
+                return _Copy()
+            self._fetched[shard, lease] = None
+            self._background.start(self._remember(shard, lease, start or SMALLEST_KEY))
+        return self._fetched[shard, lease]
+
+    async def _remember(self, shard: int, lease: int, key: bytes) -> None:
+        copy = await self._fetch(lease, key)
+        self._fetched[shard, lease] = copy
+
+        # A failure is forgotten immediately, so that the client's next attempt requests the copy again.
+        forget = partial(self._fetched.pop, (shard, lease))
+        self._clock.call_at(self._clock.now() + (0.0 if copy is None else COPY_LIFETIME_S), forget)
+
+    async def _fetch(self, lease: int, key: bytes) -> _Copy | None:
+        """Read the copy in the shard of `key`. Return None if that fails."""
+        send = partial(execute, self._gateway, timeout_s=FETCH_TIMEOUT_S, caller=NODE)
+
+        # The response to a renewal lists the lease's other shards. This renewal adds 0 ms, so it extends nothing.
+        renewal = await send(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))
+        if renewal.HasField("error"):
+            return None
+
+        command = Command(lease_keys=LeaseKeysRequest(key=key, lease=lease))
+        lock = b""
+        keys: list[bytes] = []
+        while True:
+            page = await send(command)
+            if page.HasField("error"):
+                return None
+            for info in page.leases.leases:
+                lock = info.lock
+                keys += info.keys
+            if not page.leases.more:
+                return _Copy(lock, keys, list(renewal.renew.shards))
+            command.lease_keys.after = keys[-1]
+
+
+def missing_to_end(rights: Rights, lease: Lease) -> Need | None:
+    """Return a permission that `rights` lack for deleting the keys of one copy of a lease, or None."""
+    return _missing_for_keys(rights, lease.sorted_keys())
+
+
+def missing_to_keep(rights: Rights, lease: Lease) -> Need | None:
+    """Return a permission that `rights` lack for the lock or the keys of one copy of a lease, or None."""
+    return _missing_for_lock(rights, lease.lock) or missing_to_end(rights, lease)
+
+
+def _missing_for_lock(rights: Rights, name: bytes) -> Need | None:
+    if not name:
+        return None
+    need = Need(LOCK, name, name + b"\0")
+    return None if rights.allows(need) else need
+
+
+def _missing_for_keys(rights: Rights, keys: Sequence[bytes]) -> Need | None:
+    """Return the need for the first of the sorted `keys` that `rights` do not cover, or None.
+
+    A binary search skips the keys that the same grant or recipe covers, so the work hardly depends on their number.
+    """
+    if not keys or rights.allows(Need(WRITE, keys[0], keys[-1] + b"\0")):  # This is the common case.
+        return None
+    first = 0
+    while first < len(keys):
+        need = Need(WRITE, keys[first], keys[first] + b"\0")
+        if not rights.allows(need):
+            return need
+        first = _end_of_covered(rights, keys, first)
+    return None
+
+
+def _end_of_covered(rights: Rights, keys: Sequence[bytes], first: int) -> int:
+    """Return the index after the longest run of keys from `first` on whose whole range is writable."""
+
+    def is_beyond(key: bytes) -> bool:
+        return not rights.allows(Need(WRITE, keys[first], key + b"\0"))
+
+    # The step doubles until it passes the end of the run, which a binary search then finds within the last step.
+    step = 1
+    while first + step < len(keys) and not is_beyond(keys[first + step]):
+        step *= 2
+    low = first + step // 2 + 1
+    high = min(first + step, len(keys))
+    return bisect_left(keys, True, low, high, key=is_beyond)

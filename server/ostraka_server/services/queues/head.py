@@ -1,0 +1,226 @@
+"""Reads the head of a queue on the node that dispatches it, at a cost that does not depend on the running jobs.
+
+A store skips recently deleted keys one by one, so a read from the start of a busy queue would be slow.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from ostraka._core.calls.scan import Scan
+from ostraka._core.state.base import core_of
+from ostraka._protocol.codec import position_of
+from ostraka._protocol.position import Position
+from ostraka._protocol.queue_keys import CLAIM, ID_DIGITS, NEW_JOB_VERSION, Keys
+from ostraka._protocol.values import KeyValue
+from ostraka.errors import Compacted, FutureRevision, InvalidRequest
+from ostraka.v1.common_pb2 import SERIALIZABLE
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import RangeRequest
+from ostraka.v1.watch_pb2 import ChangesRequest, Event
+from ostraka_server.services.queues.clients import LocalClient
+
+SPARE_KEYS: Final = 16
+"""The keys that a page has in addition to the expected ones, for the claims that other workers have added."""
+
+
+class Demand(NamedTuple):
+    """Describes the jobs that the waiting takers need."""
+
+    wanted: int
+    """The maximum number of jobs."""
+    skips: Callable[[KeyValue], bool] | None
+    """Selects unclaimed jobs that are not to be offered."""
+    on_unconfirmed_miss: Callable[[], None]
+    """Called when a read that may be stale has found no job."""
+    must_confirm: bool
+    """Whether a linearizable read must follow such a read."""
+
+
+class Offer(NamedTuple):
+    """The result of `Head.available`."""
+
+    jobs: list[KeyValue]
+    """The oldest unclaimed jobs."""
+    has_delayed: bool | None
+    """Whether the queue has delayed jobs, or None if the reads have not shown that."""
+    empty_at: Position | None = None
+    """The position of the read if it has found no job, and otherwise None."""
+
+
+class Found(NamedTuple):
+    """The result of one read of the head."""
+
+    jobs: list[KeyValue]
+    """The first unclaimed jobs that are to be offered."""
+    rows: list[KeyValue]
+    """All ready and running jobs that the read has passed, and their claims."""
+    has_delayed: bool | None
+    """Whether the queue has delayed jobs, or None if the read has not passed the last ready job."""
+
+
+class Head:
+    """Begins each read at the *cursor*: a key below which no job was available at the position of the previous read.
+
+    The changes since that position show whether a job has become available below the cursor, which then moves back. The
+    result is that of a read from the start. Job ids are represented by their keys, which have the same order.
+    """
+
+    def __init__(self, client: LocalClient, keys: Keys) -> None:
+        self._client = client
+        self._keys = keys
+        self._running_jobs = 0
+        """The number of running jobs that the latest read passed. It sizes the next read."""
+        self._cursor = keys.jobs
+        self._position: Position | None = None
+        self._last_seen_job = b""
+        """The key of a job that the previous read has seen. All jobs with lower ids had been added by then."""
+
+    async def available(self, demand: Demand) -> Offer:
+        """Return the first available jobs in order, or else a position at which there is none."""
+        # A stale state of one shard still has its jobs in order, so the local replica is tried first. Only the current
+        # state can prove that no job is available.
+        local = await self._local_position()
+        if local is not None:
+            found = await self._read_at(local, demand)
+            if found.jobs:
+                return Offer(found.jobs, found.has_delayed)
+            demand.on_unconfirmed_miss()
+            if not demand.must_confirm:
+                return Offer([], found.has_delayed, empty_at=local)
+
+        while True:
+            position = await self._read_position(RangeRequest())
+            found = await self._read_at(position, demand)
+            jobs = found.jobs
+            if not jobs:
+                return Offer([], found.has_delayed, empty_at=position)
+
+            # A position that spans shards can include a job but miss an older one. Only the jobs up to one that an
+            # earlier position included are therefore known to be in order. If there are none, the loop reads again.
+            seen_before = self._last_seen_job
+            self._last_seen_job = jobs[-1].key
+            if len(position.revisions) != 1:
+                jobs = [job for job in jobs if job.key <= seen_before]
+            if jobs:
+                return Offer(jobs, found.has_delayed)
+
+    async def _read_at(self, position: Position, demand: Demand) -> Found:
+        """Return the available jobs at `position`, and advance the cursor."""
+        start = await self._start_at(position)
+        end = self._keys.end
+        size = self._page_size(demand.wanted)
+        revision = position.revision_of_range(start, end) or position  # A number is cheaper to read at.
+        scan = self._client.range(start, end, page_size=size, keys_only=True, revision=revision, serializable=True)
+        found = await self._read(scan, demand)
+        self._cursor = self._cursor_after(found.rows) or start
+        self._position = position
+        return found
+
+    def _page_size(self, wanted: int) -> int:
+        # A running job has two keys: its own and its claim.
+        return 2 * self._running_jobs + wanted + SPARE_KEYS
+
+    def _id_of(self, key: bytes) -> bytes:
+        """Return the part of a job's or a claim's key that no move changes."""
+        return key[: len(self._keys.jobs) + ID_DIGITS]
+
+    async def _read(self, scan: Scan, demand: Demand) -> Found:
+        """Find the first unclaimed jobs with a scan that extends to the end of the queue's keys."""
+        jobs = list[KeyValue]()
+        rows = list[KeyValue]()
+        later = self._keys.later
+        running = 0
+        has_delayed = False
+
+        # One job more than wanted is read, because the claim of a page's last job may begin the next page.
+        while len(jobs) <= demand.wanted and not scan.ended and not has_delayed:
+            for row in await scan.page():
+                if row.key >= later:
+                    has_delayed = True
+                    break
+
+                rows.append(row)
+                if row.key.endswith(CLAIM):
+                    # A claim directly follows its job, which therefore turns out to be running.
+                    if jobs and jobs[-1].key + CLAIM == row.key:
+                        jobs.pop()
+                        running += 1
+                elif demand.skips is None or not demand.skips(row):
+                    jobs.append(row)
+
+        # Delayed jobs sort after all ready ones, so a scan that has reached them has seen every ready job.
+        reached_end = scan.ended or has_delayed
+        self._running_jobs = running
+        return Found(jobs[: demand.wanted], rows, has_delayed if reached_end else None)
+
+    async def _local_position(self) -> Position | None:
+        """Return the position of this node's replica without asking other nodes, or None if the queue spans shards."""
+        if self._position is None or len(self._position.revisions) > 1:
+            return None
+        # With `min_revision`, the read waits for the cross-shard transactions that change the queue.
+        request = RangeRequest(strength=SERIALIZABLE, min_revision=self._position.revisions[0])
+        try:
+            position = await self._read_position(request)
+        except InvalidRequest, FutureRevision:  # The shard has been split, or a recovery has lost revisions.
+            return None
+        return position if len(position.revisions) == 1 else None
+
+    async def _read_position(self, request: RangeRequest) -> Position:
+        """Return the position of the queue's shards, with the consistency that `request` asks for. It reads no row."""
+        request.key = self._keys.jobs
+        request.range_end = self._keys.end
+        request.count_only = True
+        request.without_count = True
+        reply = await core_of(self._client).query(Command(range=request), request.key)
+        return position_of(reply.range, request)
+
+    async def _start_at(self, position: Position) -> bytes:
+        """Return a key below which no job is available at `position`."""
+        try:
+            events = await self._changes_below_cursor(position)
+        except Compacted, FutureRevision:
+            events = None
+        if events is None:
+            return self._keys.jobs
+
+        # A job becomes available when it is added, or when its claim is deleted without it.
+        deleted = {event.kv.key for event in events if event.kind == Event.DELETE}
+        released = [key for key in deleted if key.endswith(CLAIM) and key.removesuffix(CLAIM) not in deleted]
+        created = [event.kv.key for event in events if event.kv.version == NEW_JOB_VERSION]
+        added = [key for key in created if not key.endswith(CLAIM)]
+        return min([self._cursor, *map(self._id_of, released + added)])
+
+    async def _changes_below_cursor(self, position: Position) -> list[Event] | None:
+        """Return the changes up to `position`, or None if there are too many or a shard has been split."""
+        starts = _starts(position)
+        if self._position is None or _starts(self._position) != starts:
+            return None
+
+        events: list[Event] = []
+        ends = *starts[1:], self._keys.end
+        for start, end, after, until in zip(starts, ends, self._position.revisions, position.revisions, strict=True):
+            if start >= self._cursor or after == until:
+                continue
+            if after > until:  # A recovery has lost revisions.
+                return None
+            request = ChangesRequest(key=start, range_end=min(end, self._cursor), after=after, until=until)
+            request.continuing = True  # The limit on watches must not stop a queue.
+            reply = await core_of(self._client).query(Command(changes=request), start)
+            changes = reply.changes
+            if changes.end or changes.through < until:  # The shard has been split, or the changes exceed one page.
+                return None
+            events += changes.events
+        return events
+
+    def _cursor_after(self, rows: Sequence[KeyValue]) -> bytes | None:
+        """Return the id of the first unclaimed job among the rows, or else of the last row."""
+        if not rows:
+            return None
+        keys = {row.key for row in rows}
+        unclaimed = (row for row in rows if not row.key.endswith(CLAIM) and row.key + CLAIM not in keys)
+        row = next(unclaimed, rows[-1])
+        return self._id_of(row.key)
+
+
+def _starts(position: Position) -> list[bytes]:
+    return [part.start for part in position.wire.parts]

@@ -1,8 +1,0 @@
-"""Renders a node's metrics without an event loop."""
-
-from ostraka_server.metrics.registry import Metrics
-
-
-def rendered(metrics: Metrics) -> str:
-    """Return the text of a scrape."""
-    return b"".join(metrics.pieces()).decode()
