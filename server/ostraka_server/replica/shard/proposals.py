@@ -457,8 +457,9 @@ class Proposer:
         self._applier.stats.proposals += 1
         self._applier.stats.entry_commands.observe(len(calls))
         for call in calls:
-            if call.parsed.seen_time >= self._time_min:
-                self._time_min = call.parsed.seen_time + 1  # Watches need an effect to be later than its cause.
+            seen_time = call.parsed.seen_time
+            if seen_time and seen_time >= self._time_min:
+                self._time_min = seen_time + 1  # Watches need an effect to be later than its cause.
         return self._propose(now, [call.command for call in calls], group_ms, calls=calls)
 
     def raise_clock(self, time: int) -> None:
