@@ -8,7 +8,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import cast
 
-from ostraka.errors import OstrakaError
+from ostraka.errors import OutcomeUnknown
 from ostraka_server.api.http2 import frames
 from ostraka_server.wire.etcd_pb2 import PutRequest
 
@@ -24,10 +24,6 @@ _HEADERS = frames.header_block(
         (b"te", b"trailers"),
     ]
 )
-
-
-class PutFailed(OstrakaError):
-    """A put has ended without a response."""
 
 
 @dataclass(slots=True)
@@ -62,7 +58,7 @@ class EtcdPuts(asyncio.Protocol):
         return client
 
     async def put(self, key: str, value: bytes) -> None:
-        """Put a key. Raises PutFailed."""
+        """Put a key. Raises OutcomeUnknown."""
         message = PutRequest(key=key.encode(), value=value).SerializeToString()
         put = _Put(memoryview(len(message).to_bytes(5) + message), self._loop.create_future())
         self._waiting.append(put)
@@ -111,7 +107,7 @@ class EtcdPuts(asyncio.Protocol):
             if put.has_response:
                 put.done.set_result(None)
             else:
-                put.done.set_exception(PutFailed("the put has failed"))
+                put.done.set_exception(OutcomeUnknown("the put has ended without a response"))
 
     def _send_requests(self) -> None:
         """Open streams and send their messages, as far as the server's limits allow."""
