@@ -94,6 +94,6 @@ def test_each_key_of_a_restored_cluster_is_reported_once_although_the_first_read
 
     reject_second_page_once(cluster)
     stage.recover()
-    assert events == ["put k/a", "put k/b"]
+    assert events == ["put k/a"]  # The last event of a page waits until it is known whether more follow.
     stage.recover()
     assert events == ["put k/a", "put k/b", "put k/c"]
