@@ -143,7 +143,7 @@ def certs(
     days: int,
     json: bool,
 ) -> None:
-    """Create TLS certificates, and everything else that the nodes need, in DIRECTORY.
+    """Create certificates and node settings in DIRECTORY.
 
     Each node gets the directory DIRECTORY/NAME, with its certificates, a complete node.toml, and the emergency token
     that all nodes share. Copy its files to /etc/ostraka on the node's server.

@@ -71,7 +71,7 @@ serve = click.Command(
         ),
         click.Option(["--check"], is_flag=True, help="Validate the configuration and its files, and do not start."),
         *(_option(setting) for setting in Config.describe()),
-        *(click.Option([flag_of(key)], hidden=True) for key in REMOVED),  # Their error names the edit.
+        *(click.Option([flag_of(key)], help=edit, hidden=True) for key, edit in REMOVED.items()),
     ],
     help="""Run one node of a cluster.
 
