@@ -17,7 +17,7 @@ from bench import (
     tail,
     watches,
 )
-from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, is_clear, number, ratios, spread, verdict
+from bench.comparison import ETCD, OSTRAKA, P50, P99, RATE, Rounds, number, ratios, spread, verdict
 from bench.data_size import ETCD_BATCHED
 from bench.failover import FAULTS, PAUSE
 from bench.queue_peers import RQ
@@ -193,6 +193,7 @@ def _tail_costs(result: Result) -> str:
         return lambda rounds: spread(ratios(rounds, OSTRAKA, tail.PREVIOUS, figure))
 
     columns = {
+        "p50, relative": relative(P50),
         "p99 (ms)": _figure(OSTRAKA, P99),
         "p99, relative": relative(P99),
         "Rate, relative": relative(RATE),
@@ -477,20 +478,18 @@ def _measured_once(result: Result) -> str:
     return f"Measured once on {result.date} with {command}, on {result.machine}.{peers}"
 
 
-def _headlines(python: Result, sites: Result, failover: Result) -> str:
+def _headlines(python: Result, slowest: Result, failover: Result) -> str:
     def row(title: str, rounds: Rounds, unit: str, figure: str = RATE) -> tuple[str, ...]:
-        if not is_clear(ratios(rounds, figure=figure)):  # The medians alone would suggest a winner.
-            title += " (no clear winner)"
-        return title, *(f"{number(median(rounds[side][figure]))} {unit}" for side in (OSTRAKA, ETCD))
+        return title, f"{number(median(rounds[OSTRAKA][figure]))} {unit}", spread(ratios(rounds, figure=figure))
 
     rows = (
         row("One caller writes, one request at a time", python.loads["Put, 1 thread"], "puts/s"),
         row("100 asyncio tasks write", python.loads["Put, 100 asyncio tasks"], "puts/s"),
         row("100 asyncio tasks read", python.loads["Get, 100 asyncio tasks"], "gets/s"),
-        row("100 tasks write 50 kB values across emulated zones", sites.loads["Zones, 2 ms, 50 kB"], "puts/s"),
+        row("p99 latency at 3,000 puts/s", slowest.loads["10,000 keys, 3,000/s"], "ms", P99),
         row("Pause in writes when the leader is killed", failover.loads[next(iter(FAULTS))], "s", PAUSE),
     )
-    return table(("Load", "Ostraka:", f"etcd {python.versions[ETCD]}:"), rows)
+    return table(("Load", "Ostraka:", f"Relative to etcd {python.versions[ETCD]}:"), rows)
 
 
 _TABLES = {
@@ -519,7 +518,7 @@ _TABLES = {
 }
 
 BLOCKS = {
-    "headlines": Content(_headlines, ("python-clients", "deployments", "failover")),
+    "headlines": Content(_headlines, ("python-clients", "tail", "failover")),
     "python-rates": Content(_python_rates, ("python-clients",)),
     "tail-costs": Content(_tail_costs, ("tail",)),
     "transfer-runs": Content(_transfer_runs, ("transfers",)),
