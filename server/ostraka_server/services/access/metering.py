@@ -15,7 +15,7 @@ PUSH_BACK_S: Final = 0.01
 
 
 class Meter:
-    """One RPC's share of its user's streams and watches, and the rejections by limits that it has met.
+    """Counts the streams and watches that one RPC holds, and its rejections by its user's limits.
 
     An RPC gets its meter when it first needs one, which a unary RPC within its limits never does.
     """

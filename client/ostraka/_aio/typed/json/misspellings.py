@@ -60,7 +60,7 @@ def suspect_pattern(layouts: Layouts) -> re.Pattern[bytes]:
     """Return a pattern that occurs in every JSON text with a misspelling, and is much faster than `misspellings`.
 
     It matches the colon after each member's name, except directly after the declared names that are no misspelling in
-    any class. It starts with the colon because a text has about a third as many colons as quotation marks.
+    any class. It starts with the colon because a text has about 3 quotation marks for each colon.
     """
 
     def is_harmless(name: str) -> bool:

@@ -43,7 +43,7 @@ JITTER: Final = 0.3
 
 
 class FlushCost(NamedTuple):
-    """What one flush has written, and what that has cost."""
+    """The size and the CPU time of one flush."""
 
     size_bytes: int
     """The memory of its changes."""
