@@ -76,7 +76,8 @@ class Line:
         """Return the label of each contender by its key, in the order of joining.
 
         Revisions order the contenders of one shard. Those of different shards are merged by the ages of their locks,
-        which can swap two that arrived at almost the same time. Admission does not depend on this order.
+        which can swap two that arrived closer together than the time for which either shard has since had no leader.
+        Admission does not depend on this order.
 
         Storing each ticket would give the exact order, but would add a cost to every acquisition.
         """

@@ -17,7 +17,10 @@ def test_a_semaphore_lists_its_holders_and_waiters_in_order(is_split):
         observer = client.semaphore("s", 2)
         assert await observer.holders() == await observer.contenders() == []
         permits = [client.semaphore("s", 2, label=label, thread_local=False) for label in "abcde"]
-        waits = [await started(cluster, each.acquire()) for each in permits[:3]]
+        waits = []
+        for each in permits[:3]:
+            waits.append(await started(cluster, each.acquire()))
+            await cluster.sleep(2)  # The ages of the locks in a new shard omit the time until it has a leader.
         if is_split:
             await client.split(sorted(await keys(client))[1])
         for each in permits[3:]:
