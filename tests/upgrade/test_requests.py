@@ -165,7 +165,8 @@ def names_in_a_pin():
 def names_in_a_snapshot():
     """Check the reads of a snapshot, and return their names. They need ordered ranges, which generated ones lack."""
     keys = {"start": b"a", "end": b"c"}
-    snapshot = Command(snapshot={"ranges": [keys], "at_unix_ms": 1, "takes_ahead": True})
+    changes = {"key": b"a", "revision": 1}
+    snapshot = Command(snapshot={"ranges": [keys], "at_unix_ms": 1, "takes_ahead": True, "includes": [changes]})
     cut = Command(cut={**keys, "time": 1, "at_unix_ms": 1, "raises_clock": True, "is_lower_bound": True})
     assert check_snapshot(snapshot.snapshot) is None
     assert fill_cut(CutResponse(), cut.cut, empty_machine(), lambda: Reading(1, 1, 1)) is None

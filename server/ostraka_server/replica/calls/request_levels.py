@@ -54,6 +54,8 @@ IGNORABLE: Final[Mapping[str, str]] = {
     "ostraka.v1.CutRequest.is_lower_bound": "It has an effect only in a shard that has stamps.",
     "ostraka.v1.Staged.origins": "Only a shard that has stamps stores them.",
     "ostraka.v1.ErrorDetail.time": "A commit takes only the reason from the error of another shard.",
+    "ostraka.v1.RestoreSettingsRequest.keep_access_on": "It only turns off a check that such a node does not make.",
+    "ostraka.v1.ChangeAuthor.needs_token": "Such a leader checks a change for a lockout as its own release does.",
 }
 """Fields that an older node may ignore, each with the reason why that is safe. They never affect replicated state."""
 

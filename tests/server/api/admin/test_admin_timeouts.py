@@ -216,8 +216,8 @@ def test_a_long_timeout_does_not_delay_the_other_rpcs() -> None:
 def test_a_transfer_waits_for_its_target_until_the_deadline(timeout_s, is_forwarded) -> None:
     async def scenario(cluster: Cluster) -> None:
         target = cluster.followers[0]
-        receive = target.up.group.receive
-        target.up.group.receive = lambda sender, message, size=0: (
+        receive = target.up.group.stepper.receive
+        target.up.group.stepper.receive = lambda sender, message, size=0: (
             None if isinstance(message, TakeOver) else receive(sender, message, size)
         )
         await cluster.sleep(1.0)

@@ -37,8 +37,8 @@ def test_a_transfer_to_a_node_that_is_down_definitely_fails(is_forwarded):
 def test_a_transfer_that_may_still_succeed_has_an_unknown_outcome():
     async def scenario(cluster: Cluster) -> None:
         target = cluster.followers[0]
-        receive = target.up.group.receive
-        target.up.group.receive = lambda sender, message, size=0: (
+        receive = target.up.group.stepper.receive
+        target.up.group.stepper.receive = lambda sender, message, size=0: (
             None if isinstance(message, TakeOver) else receive(sender, message, size)
         )
         with pytest.raises(OutcomeUnknown, match="still may") as raised:

@@ -151,7 +151,7 @@ def test_a_node_without_any_shard_serves_every_kind_of_request(has_system_leader
         assert entry.stores == {SYSTEM_GROUP}
         if not has_system_leader:
             for host in cluster.nodes:  # The system group's messages are lost, and all others arrive.
-                host.up.replicas.groups[SYSTEM_GROUP].receive = lambda *message: None
+                host.up.replicas.groups[SYSTEM_GROUP].stepper.receive = lambda *message: None
                 host.up.replicas.groups[SYSTEM_GROUP].replica.receive_idle_heartbeat = lambda *message: None
             await must(cluster, "the system group has no leader", lambda: not is_led(cluster, SYSTEM_GROUP))
         through = cluster.client_through(entry)
@@ -167,7 +167,7 @@ def test_a_node_without_any_shard_serves_every_kind_of_request(has_system_leader
         # The final check for leftover state does not know this fault, and would find an undecided proposal.
         if not has_system_leader:
             for host in cluster.nodes:
-                del host.up.replicas.groups[SYSTEM_GROUP].receive
+                del host.up.replicas.groups[SYSTEM_GROUP].stepper.receive
                 del host.up.replicas.groups[SYSTEM_GROUP].replica.receive_idle_heartbeat
 
     run(scenario, size=6, placement=THREE)
