@@ -15,7 +15,7 @@ SLOW_BUGS = [
     for name, mutant in MUTANTS.items()
     if mutant.script is follow_busy_shards
 ]
-SEEDS = range(3)
+SEEDS = range(6)
 """A script that provokes a race loses it with a few seeds."""
 
 
