@@ -140,13 +140,14 @@ def reason(replies: list[Reply]) -> Reason.ValueType:
 class Node:
     """A real gateway. It rejects all calls until it is opened in front of the node's replicas."""
 
-    def __init__(self, clock: Clock, limits: Limits | None = None) -> None:
+    def __init__(self, clock: Clock, limits: Limits | None = None, name: str = "n1") -> None:
         self.clock, self.limits = clock, limits or Limits()
+        self._name = name
         self.reset_gateway()
 
     def reset_gateway(self) -> None:
         """Create the gateway of a new process."""
-        self.gateway = Gateway(node="n1", limits=self.limits, clock=self.clock)
+        self.gateway = Gateway(node=self._name, limits=self.limits, clock=self.clock)
         self.others = OtherNodes()
 
     def open_gateway(self, local: LocalReplicas, executor: LocalExecutor | None = None) -> Coordinator:

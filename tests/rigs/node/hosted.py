@@ -56,7 +56,7 @@ class HostedNode(Node):
     """A node that hosts its replicas as the server does. By default, it is the only member of its cluster."""
 
     def __init__(self, clock, disk=None, *, config=CONFIG, formed=FORMED):
-        super().__init__(clock)
+        super().__init__(clock, name=config.node)
         self.config = config
         self.formed = formed
         self.running = None
