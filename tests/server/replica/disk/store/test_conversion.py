@@ -65,10 +65,10 @@ def old_store(path: Path, rows: list[Row] = ROWS, damage: str = "") -> Disk:
     return Disk(path)
 
 
-def check(factory: FileFactory, owner: Owner = OWNER, **options: bool) -> None:
+def check(factory: FileFactory, owner: Owner = OWNER, expected: list[Row] = ROWS, **options: bool) -> None:
     with closing(Store.open(factory, owner, **options)) as store, store.scan(b"", None, values=True) as batches:
-        assert [row for rows in batches for row in rows] == ROWS
-        assert (store.state(), store.rows) == (STATE, len(ROWS))
+        assert [row for rows in batches for row in rows] == expected
+        assert (store.state(), store.rows) == (STATE, len(expected))
         assert (store.log_span(STATE.revision - 1), store.log_span(STATE.revision)) == (None, 0)
 
 
@@ -127,15 +127,21 @@ def test_a_crash_before_any_statement_loses_nothing(tmp_path, parts):
 
 @pytest.mark.deep
 def test_a_disk_that_becomes_full_at_any_page_loses_nothing(tmp_path):
-    factory = old_store(tmp_path / "s.db")
+    # The index of the long keys keeps growing, whereas values reuse the pages that they leave.
+    rows = [*ROWS, *(Row(b"k%0200d" % number, b"value", 2, 3, 2) for number in range(100))]
+    factory = old_store(tmp_path / "s.db", rows)
+    rows_left = set()
     for pages in count(factory.size // 4096):
         factory.prepare = lambda writer, pages=pages: writer.execute(f"PRAGMA max_page_count = {pages}")
         try:
-            check(factory)
+            check(factory, expected=rows)
             break
         except DiskFull:
-            check(Disk(Path(shutil.copy(factory.name, tmp_path / f"full-{pages}.db"))))
-    assert len(list(tmp_path.glob("full-*.db"))) > 7, "the disk must also become full after the new tables exist"
+            copy = Path(shutil.copy(factory.name, tmp_path / f"full-{pages}.db"))
+            with closing(sqlite3.connect(copy)) as connection:
+                rows_left.update(connection.execute("SELECT count(*) FROM kv").fetchone())
+            check(Disk(copy), expected=rows)
+    assert len(rows_left) > 2, "the disk must also become full after some rows have moved"
 
 
 @pytest.mark.deep
