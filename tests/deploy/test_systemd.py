@@ -116,7 +116,7 @@ def test_a_forbidden_system_call_is_detected(call: str) -> None:
 
 @pytest.mark.long
 def test_the_calls_through_ctypes_work_if_writable_code_is_denied(tmp_path: Path) -> None:
-    program = "from ostraka_server import file_system; assert file_system._statx and file_system.memory_file('x')"
+    program = "from ostraka_server.base.file_system import _statx, memory_file; assert _statx and memory_file('x')"
     denying = (tool("strace"), "-o", str(tmp_path / "trace"), "-e", "trace=mmap")
     output(sys.executable, "-c", program)  # Compiling the modules would change the number of calls.
     output(*denying, sys.executable, "-c", program)

@@ -10,7 +10,8 @@ from tests.e2e.commands import run
 PROGRAM = """
 import contextlib, errno, os, sqlite3, sys, threading
 import ostraka
-from ostraka_server import __main__ as node, file_system
+from ostraka_server import __main__ as node
+from ostraka_server.base import file_system
 from ostraka_server.base.config import Config
 
 def fail(*arguments, **options):
