@@ -415,6 +415,13 @@ class _AccessChangeRejected(ChangeRejected):
 
 
 @_shown_as_base
+class _AdminTokenNeeded(ChangeRejected):
+    """No cluster was formed, because its first admin needs a token. `ostraka init` then creates one."""
+
+    remedy = "Nothing was changed."
+
+
+@_shown_as_base
 class _EtcdChangeRejected(ChangeRejected):
     """etcd's API cannot be enabled on this prefix, so the remedy differs."""
 

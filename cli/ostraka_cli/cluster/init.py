@@ -7,7 +7,7 @@ import click
 
 from ostraka._protocol import tokens
 from ostraka._util import presence
-from ostraka.errors import Unauthenticated
+from ostraka.errors import Unauthenticated, _AdminTokenNeeded
 from ostraka.v1.cluster_pb2 import InitResponse
 from ostraka_cli.common.output.access import mode_of, shown
 from ostraka_cli.common.output.console import note
@@ -15,7 +15,6 @@ from ostraka_cli.common.output.token_files import token_output
 from ostraka_cli.common.parameters import PathType
 from ostraka_cli.common.session import Failure, Session, pass_session
 lazy from ostraka._aio.access import Mode
-lazy from ostraka._aio.methods.admin import AdminTokenNeeded
 
 
 @click.command()
@@ -60,7 +59,7 @@ def init(session: Session, access: Mode | None, output: Path) -> None:
     except Failure as failure:
         # A node's certificate is no user, so only the token of an earlier run can repeat that run.
         is_repeated = isinstance(failure.__cause__, Unauthenticated) and "cert" in session.tls
-        if not (isinstance(failure.__cause__, AdminTokenNeeded) or (is_repeated and presence.exists(output))):
+        if not (isinstance(failure.__cause__, _AdminTokenNeeded) or (is_repeated and presence.exists(output))):
             raise
         token = _saved_token(output)
         as_admin = session if session.credentials() else replace(session, token_file=output)
