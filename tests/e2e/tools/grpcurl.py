@@ -89,6 +89,7 @@ REQUESTS: dict[str, Response] = {
     "ostraka.v1.Cluster.TransferLeader": {"shard": SHARD},
     "ostraka.v1.Cluster.FinishUpgrade": {},
     "ostraka.v1.Cluster.Init": {},
+    "ostraka.v1.Cluster.Form": {},
     "ostraka.v1.Cluster.Nodes": {},
     "ostraka.v1.Cluster.Events": {},
     "ostraka.v1.Cluster.Top": {},
