@@ -291,5 +291,5 @@ def test_the_extras_are_those_of_the_distribution() -> None:
             brought.setdefault(match[2], set()).add(modules[match[1].lower()])
     # Only the commands that need sqlite-utils check for it.
     assert brought["cli"] - {"sqlite_utils"} == set(extras.MODULES["cli"])
-    # gRPC comes with every install; uvloop only makes a node faster.
-    assert brought["server"] - {"grpc", "uvloop"} == set(extras.MODULES["server"])
+    # uvloop only makes a node faster.
+    assert brought["server"] - {"uvloop"} == set(extras.MODULES["server"])
