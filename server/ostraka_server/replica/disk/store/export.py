@@ -13,6 +13,7 @@ from pathlib import Path
 
 from ostraka_server.replica.disk.store import queries
 from ostraka_server.replica.disk.store.checksums import COLUMNS
+from ostraka_server.rules.machine.lease.leases import KEY_PREFIX
 
 
 def records(path: Path) -> Iterator[dict[str, object]]:
@@ -27,7 +28,9 @@ def records(path: Path) -> Iterator[dict[str, object]]:
 
         for key, value, _, mod_revision, _, _, crc in connection.execute(query):
             if crc != queries.HIDDEN:
-                yield {**_field("key", key), **_field("value", value), "mod_revision": mod_revision}
+                has_lease = connection.execute("SELECT 1 FROM record WHERE name = ?", (KEY_PREFIX + key,)).fetchone()
+                expiry = {"ttl_ms": "unknown"} if has_lease else {}  # A load would otherwise make the key permanent.
+                yield {**_field("key", key), **_field("value", value), "mod_revision": mod_revision, **expiry}
 
 
 def _field(name: str, data: bytes | None) -> dict[str, str | None]:

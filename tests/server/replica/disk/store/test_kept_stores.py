@@ -7,11 +7,13 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+from ostraka_cli.common.formats.records import UNKNOWN_TTL
 from ostraka_server.base.levels import HIGHEST
 from ostraka_server.base.values import Delta, MachineState, Row
 from ostraka_server.replica.disk.store import FileFactory, Store
 from ostraka_server.replica.disk.store.export import records
 from ostraka_server.replica.disk.store.layout import Thresholds
+from ostraka_server.rules.machine.lease.leases import record_names
 from tests.server.replica.disk.store.snapshot_transfers import RECEIVER, SENDER, transfer
 
 
@@ -55,6 +57,14 @@ def test_the_export_lists_the_current_rows(tmp_path: Path) -> None:
         store.write(Delta(second, past, {}, MachineState(2, 3, b"digest", HIGHEST)))
     rows = [tuple(record.values()) for record in records(tmp_path / "group-1.db")]
     assert rows == [("empty", "", 2), ("long", with_tail, 2), ("replaced", "new", 3)]
+
+
+def test_the_export_marks_a_key_that_expires(tmp_path: Path) -> None:
+    rows = {key: Row(key, b"", 2, 2, 1) for key in (b"permanent", b"session")}
+    leased = dict.fromkeys(record_names(7, b"session"), b"")
+    with closing(Store.open(FileFactory(tmp_path / "group-1.db"), SENDER)) as store:
+        store.write(Delta(rows, (), leased, MachineState(1, 2, b"digest", HIGHEST)))
+    assert [record.get("ttl_ms") for record in records(tmp_path / "group-1.db")] == [None, UNKNOWN_TTL]
 
 
 def test_a_store_from_a_snapshot_has_only_the_metadata_that_release_0_1_knows(tmp_path: Path) -> None:
