@@ -69,9 +69,10 @@ def _options(context: click.Context, excluded: set[str | None]) -> list[Option]:
     for option in context.command.params:
         if not isinstance(option, click.Option) or option.hidden or option.name in excluded or option.name == "version":
             continue
+        names = " / ".join(", ".join(group) for group in (option.opts, option.secondary_opts) if group)
         value = "" if option.is_flag else f" {option.make_metavar(context).removesuffix(' RANGE')}"
         default = f" Default: {option.default}." if option.show_default and option.default is not None else ""
-        rows.append((f"`{', '.join(option.opts)}{value}`", f"{option.help or ''}{default}"))
+        rows.append((f"`{names}{value}`", f"{option.help or ''}{default}"))
     return rows
 
 
