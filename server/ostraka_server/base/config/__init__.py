@@ -197,8 +197,8 @@ class Config:
         bool,
         About(
             "Serve no strangers: ports for clients and nodes need TLS unless they listen on a loopback address, and "
-            "callers on other hosts need a token or a client certificate. With false, anyone who can reach the node "
-            "can read and change all data, unless tls.client_ca or access control prevents it."
+            "all callers of a node that other hosts can reach need a token or a client certificate. With false, anyone "
+            "who can reach the node can read and change all data, unless tls.client_ca or access control prevents it."
         ),
     ] = True
     split_at: Annotated[
