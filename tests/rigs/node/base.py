@@ -107,7 +107,7 @@ def connect(
         cluster="c",
         node=node,
         data_dir=Path("unused"),
-        members=MEMBERS,
+        members=(Member(node, Address(node, 7501), Address(node, 7401)),),  # The gateway does not read this setting.
         listen_client=Address(node, 7401),
         listen_replica=Address(node, 7501),
         require_tls=False,
