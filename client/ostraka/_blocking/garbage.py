@@ -45,6 +45,14 @@ def _collect() -> None:
     _scheduled.clear()
     if gc.isenabled():
         began_s = thread_cpu_seconds()
+        completed = _full_collections()
         gc.collect()
         spent_s = thread_cpu_seconds() - began_s
         _due_at = max(_due_at, _clock.now() + spent_s / CPU_SHARE)
+        if _full_collections() == completed:  # Another collection is still in progress, so Python has skipped this one.
+            collect_later()
+
+
+def _full_collections() -> int:
+    count: int = gc.get_stats()[-1]["collections"]
+    return count

@@ -3,6 +3,7 @@
 import gc
 import itertools
 import logging
+import math
 import queue
 import socket
 import sys
@@ -13,6 +14,7 @@ from contextlib import suppress
 import pytest
 
 from ostraka import Client, errors
+from ostraka._blocking import garbage
 from ostraka._blocking.logs import LOGGERS
 from ostraka._blocking.loop import standby
 from tests.client.blocking.threads import cluster as cluster
@@ -62,8 +64,15 @@ def test_calls_on_the_background_thread_return_their_results(client, cluster):
 
 
 @pytest.mark.deep
-def test_a_collection_is_repeated_after_a_finalizer_has_blocked_the_collector(client):
-    finalized = threading.Event()
+@pytest.mark.parametrize("outlasts_the_delay", [False, True])
+def test_a_collection_is_repeated_after_a_finalizer_has_blocked_the_collector(client, monkeypatch, outlasts_the_delay):
+    # The heap of a test run is so large that an earlier test's collection would postpone this one by a minute.
+    monkeypatch.setattr(garbage, "CPU_SHARE", math.inf)
+    monkeypatch.setattr(garbage, "_due_at", 0.0)
+    monkeypatch.setattr(garbage, "_scheduled", {})
+    finalized, repeated = threading.Event(), threading.Event()
+    collect = gc.collect
+    monkeypatch.setattr(gc, "collect", lambda: (collect(), repeated.set()))
 
     class Cycle:
         def __init__(self, finalize):
@@ -75,12 +84,14 @@ def test_a_collection_is_repeated_after_a_finalizer_has_blocked_the_collector(cl
     def call_and_skip_a_collection():
         client.get("key")
         Cycle(finalized.set)
-        gc.collect()  # This does nothing, because a collection is in progress.
+        collect()  # This does nothing, because a collection is in progress.
+        if outlasts_the_delay:
+            repeated.wait(WAIT_S)
 
     thresholds = gc.get_threshold()
     gc.set_threshold(0)
     try:
-        on_loop_thread(lambda: (Cycle(call_and_skip_a_collection) and None, gc.collect()))
+        on_loop_thread(lambda: (Cycle(call_and_skip_a_collection) and None, collect()))
         assert finalized.wait(WAIT_S)
     finally:
         gc.set_threshold(*thresholds)
