@@ -59,6 +59,8 @@ class EtcdPuts(asyncio.Protocol):
 
     async def put(self, key: str, value: bytes) -> None:
         """Put a key. Raises OutcomeUnknown."""
+        if self._transport.is_closing():
+            raise OutcomeUnknown("the connection is closed")
         message = PutRequest(key=key.encode(), value=value).SerializeToString()
         put = _Put(memoryview(len(message).to_bytes(5) + message), self._loop.create_future())
         self._waiting.append(put)
@@ -73,6 +75,11 @@ class EtcdPuts(asyncio.Protocol):
         self._transport.write(frames.PREFACE)
         self._send(frames.SETTINGS, 0, 0, b"")
         self._send(frames.WINDOW_UPDATE, 0, 0, (1 << 30).to_bytes(4))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        for put in (*self._open.values(), *self._waiting):
+            if not put.done.done():
+                put.done.set_exception(OutcomeUnknown("the connection has closed before the response"))
 
     def data_received(self, data: bytes) -> None:
         data = self._input + data

@@ -1,5 +1,6 @@
 """The benchmark of the slowest puts runs, and its result can be rendered."""
 
+import asyncio
 import json
 import os
 import subprocess
@@ -8,6 +9,8 @@ import sys
 import pytest
 
 from bench import tail
+from bench.etcd_puts import EtcdPuts
+from ostraka.errors import OutcomeUnknown
 from scripts.performance_tables import BLOCKS
 from scripts.results import Result
 from tests.e2e.harness import tool
@@ -29,3 +32,14 @@ def test_every_load_of_a_data_set_runs_without_a_failed_put(data_set: str) -> No
     for load in tail.DATA_SETS[data_set].loads:
         assert load.name in costs
         assert [figures[tail.FAILED] for figures in result.loads[load.name].values()] == [[0]] * len(load.sides)
+
+
+def test_puts_through_the_minimal_client_fail_when_its_connection_closes() -> None:
+    async def scenario() -> None:
+        async with await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0) as server:
+            puts = await EtcdPuts.connect(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+            for _ in ("in flight", "later"):
+                with pytest.raises(OutcomeUnknown, match="closed"):
+                    await puts.put("key", b"")
+
+    asyncio.run(scenario())
