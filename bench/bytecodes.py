@@ -324,7 +324,8 @@ def counts_of(checkout: Path, calls: int, only: str) -> dict[str, Work]:
 
     That runs the checkout's own copy of this module, because it patches private modules, whose names can change.
     """
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(str(checkout / each) for each in ("client", "server"))}
+    sources = (str(checkout / each) for each in ("cli", "client", "server"))
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sources)}
     command = [sys.executable, "-m", "bench.bytecodes", "--json", f"--calls={calls}", f"--only={only}"]
     found = json.loads(subprocess.check_output(command, cwd=checkout, env=environment))
     return {name: Work(Counter(work[0]), Counter(work[1]), work[2]) for name, work in found.items()}
