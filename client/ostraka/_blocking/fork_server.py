@@ -33,7 +33,7 @@ _suspended: Final[list[Movable]] = []
 
 def move_to_workers(subscription: Movable) -> None:
     """Arrange the move if the fork server's import is creating the subscription. Otherwise do nothing."""
-    if not _is_importing():
+    if sys.platform == "win32" or not _is_importing():
         return
     if not _running:
         os.register_at_fork(before=_suspend_all)
