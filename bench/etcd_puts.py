@@ -8,21 +8,21 @@ from collections import deque
 from dataclasses import dataclass
 from typing import cast
 
+import hpack
+
 from ostraka.errors import OutcomeUnknown
 from ostraka_server.api.http2 import frames
 from ostraka_server.wire.etcd_pb2 import PutRequest
 
 STREAMS_MAX = 1000
 
-_HEADERS = frames.header_block(
-    [
-        (b":method", b"POST"),
-        (b":scheme", b"http"),
-        (b":path", b"/etcdserverpb.KV/Put"),
-        (b":authority", b"node"),
-        (b"content-type", b"application/grpc"),
-        (b"te", b"trailers"),
-    ]
+_HEADERS = (
+    (":method", "POST"),
+    (":scheme", "http"),
+    (":path", "/etcdserverpb.KV/Put"),
+    (":authority", "node"),
+    ("content-type", "application/grpc"),
+    ("te", "trailers"),
 )
 
 
@@ -48,6 +48,12 @@ class EtcdPuts(asyncio.Protocol):
         self._open: dict[int, _Put] = {}
         self._sending: dict[int, _Put] = {}
         self._next_stream = 1
+
+        # As with gRPC's own clients, the first request adds its headers to the table, and the others refer to them.
+        encoder = hpack.Encoder()
+        self._first_headers = encoder.encode(_HEADERS)
+        self._later_headers = encoder.encode(_HEADERS)
+
         self._window_bytes = frames.DEFAULT_WINDOW_BYTES
         self._settings = {frames.INITIAL_WINDOW_SIZE: self._window_bytes, frames.MAX_CONCURRENT_STREAMS: STREAMS_MAX}
 
@@ -122,7 +128,8 @@ class EtcdPuts(asyncio.Protocol):
             stream = self._next_stream
             self._next_stream += 2
             self._open[stream] = self._sending[stream] = self._waiting.popleft()
-            self._send(frames.HEADERS, frames.END_HEADERS, stream, _HEADERS)
+            headers = self._first_headers if stream == 1 else self._later_headers
+            self._send(frames.HEADERS, frames.END_HEADERS, stream, headers)
 
         for stream, put in list(self._sending.items()) if self._window_bytes else ():
             stream_bytes = self._settings[frames.INITIAL_WINDOW_SIZE] + put.granted_bytes
