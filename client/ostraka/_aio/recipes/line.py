@@ -5,9 +5,8 @@ lease of a lock with the same name.
 """
 
 import asyncio
-import heapq
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,14 +15,25 @@ from ostraka._core.leases.acquisition import Acquisition
 from ostraka._core.leases.held import HeldLease
 from ostraka._core.leases.lease import RETRY_PAUSE_S, Leasing, describe
 from ostraka._core.state.base import core_of
-from ostraka._protocol.codec import Bytes, as_bytes, owner_name
+from ostraka._protocol.codec import Bytes, SortBy, as_bytes, owner_name
+from ostraka._protocol.line_order import frontier_of, in_joining_order
 from ostraka._protocol.recipe_keys import Family
 from ostraka._protocol.recipe_names import recipe_prefix
 from ostraka._protocol.values import KeyValue
 from ostraka._util.clock import interruptible
-from ostraka.errors import AnswerLost, Compacted, Fenced, InvalidRequest, LockError, NoSuchLease, Retryable
+from ostraka.errors import (
+    AnswerLost,
+    Compacted,
+    Fenced,
+    InvalidRequest,
+    LockError,
+    NoSuchLease,
+    OstrakaError,
+    Retryable,
+)
 from ostraka.txn import Increment, Operation, Put, Range, value
-from ostraka.v1.lock_pb2 import LockInfo
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.lock_pb2 import ProclaimRequest
 
 
 def count_of(number: int, name: str) -> int:
@@ -73,24 +83,11 @@ class Line:
         return result[contenders].kvs
 
     async def labels(self) -> dict[bytes, str]:
-        """Return the label of each contender by its key, in the order of joining.
-
-        Revisions order the contenders of one shard. Those of different shards are merged by the ages of their locks,
-        which can swap two that arrived closer together than the time for which either shard has since had no leader.
-        Admission does not depend on this order.
-
-        Storing each ticket would give the exact order, but would add a cost to every acquisition.
-        """
-        leasing = self.leasing
-        rows = sorted(await self.read(), key=lambda row: row.create_revision)
-        by_shard: dict[int, list[LockInfo]] = {}
-        for info in await asyncio.gather(*(describe(leasing, row.key) for row in rows)):
-            if info.HasField("holder"):  # Otherwise the contender has left since the read.
-                shard = leasing.caller.router.shard_of(info.name)
-                by_shard.setdefault(shard, []).append(info)
-
-        ordered = heapq.merge(*by_shard.values(), key=lambda info: -info.holder.held_ms)
-        return {info.name: owner_name(info.holder.by) for info in ordered}
+        """Return the label of each contender by its key, in the order of joining."""
+        rows = await self.read()
+        locks = await asyncio.gather(*(describe(self.leasing, row.key) for row in rows))
+        owners = {info.name: info.holder for info in locks if info.HasField("holder")}
+        return {row.key: owner_name(owners[row.key].by) for row in in_joining_order(self.contenders, rows, owners)}
 
     def disagreement(self, theirs: bytes) -> LockError:
         """Return the error for a contender whose terms differ from those of the contenders in the line."""
@@ -133,6 +130,9 @@ class Contention[Won](Acquisition[Won]):
         """The number of those keys that a join reads, or None for all."""
         self._joined_at = 0
         """If not 0, the predecessors are exactly the contenders whose keys were created up to this revision."""
+        shard_of = line.leasing.caller.router.shard_of
+        self._is_divided = shard_of(line.contenders) != shard_of(line.contenders + b"\xff")
+        """Whether the keys of the contenders are known to span shards."""
 
     @asynccontextmanager
     async def _in_line(self) -> AsyncIterator[Place | None]:
@@ -162,10 +162,24 @@ class Contention[Won](Acquisition[Won]):
 
         Returns None if the attempt has failed. Raises LockError if the contenders in the line have other terms.
         """
+        if not self._is_divided:
+            try:
+                return await self._send_join(held, lock_token)
+            except InvalidRequest:  # The client has missed a split. Any other cause fails the next request too.
+                self._is_divided = True
+        return await self._send_join(held, lock_token)
+
+    async def _send_join(self, held: HeldLease, lock_token: int) -> Place | None:
         line = self._line
         ticket = Increment(line.prefix + Family.TICKETS.start)
-        contenders = Range(prefix=self._blockers, limit=self._keys_max, keys_only=True, without_count=True)
-        first_contender = Range(prefix=line.contenders, limit=1, without_count=True)
+        if self._is_divided:
+            contenders = Range(prefix=line.contenders, keys_only=True, without_count=True)
+        else:
+            contenders = Range(prefix=self._blockers, limit=self._keys_max, keys_only=True, without_count=True)
+
+        # Nodes sort by revision only within one shard, so they reject the join if the client has missed a split.
+        sort_by: SortBy = "key" if self._is_divided else "create"
+        first_contender = Range(prefix=line.contenders, limit=1, sort_by=sort_by, without_count=True)
         joining: list[Operation[Any]] = [ticket, Put(held.key, line.terms, lease=held.id), contenders]
         try:
             result = await self._store.txn(
@@ -181,8 +195,25 @@ class Contention[Won](Acquisition[Won]):
         have_other_terms = result.succeeded
         if have_other_terms:
             raise line.disagreement(result[first_contender].kvs[0].value)
-        keys = {held.key, *(row.key for row in result[contenders].kvs)}
+
+        rows = result[contenders].kvs
+        if self._is_divided:
+            with suppress(OstrakaError):  # Admission does not need the frontier, so the contender keeps its place.
+                await self._publish_frontier(lock_token, [row for row in rows if row.key != held.key])
+        keys = {held.key, *(row.key for row in rows)}
         return Place(held, lock_token, result[ticket], keys, is_partial=result[contenders].more)
+
+    async def _publish_frontier(self, lock_token: int, predecessors: Collection[KeyValue]) -> None:
+        """Record this contender's place for the listings, which cannot compare the revisions of different shards."""
+        prefix = self._line.contenders
+        scan = self._store.range(prefix=prefix, limit=1, keys_only=True, timeout=self._request_s())
+        async for _ in scan:
+            pass
+        assert scan.position is not None
+
+        frontier = frontier_of(prefix, predecessors, scan.position)
+        request = ProclaimRequest(name=self._name, token=lock_token, value=frontier)
+        await self._leasing.write(Command(proclaim=request), self._name, self._request_s())
 
     def _can_wait(self, place: Place) -> bool:
         now = self._clock.now()

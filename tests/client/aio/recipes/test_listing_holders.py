@@ -1,9 +1,19 @@
 """Semaphores and read-write locks list their holders, and a holder's further attempts end as the manual says."""
 
+import asyncio
+
 import pytest
 
+from ostraka._aio.recipes.line import Contention
+from ostraka._core.leases.lease import Leasing
 from ostraka.errors import LockError
+from ostraka_server.api.http.browser.locks import lock_document
+from ostraka_server.api.http.browser.reader import GatewayReader
+from ostraka_server.replica.calls.call import NODE
 from tests.client.aio.recipes.recipe_steps import keys, started
+from tests.rigs.clocks import virtual_time
+from tests.rigs.transport.cluster import client_of
+from tests.rigs.transport.real_node import NodeTransport
 from tests.simulation.stack.simulator.cluster import run
 
 pytestmark = pytest.mark.simulation
@@ -17,10 +27,7 @@ def test_a_semaphore_lists_its_holders_and_waiters_in_order(is_split):
         observer = client.semaphore("s", 2)
         assert await observer.holders() == await observer.contenders() == []
         permits = [client.semaphore("s", 2, label=label, thread_local=False) for label in "abcde"]
-        waits = []
-        for each in permits[:3]:
-            waits.append(await started(cluster, each.acquire()))
-            await cluster.sleep(2)  # The ages of the locks in a new shard omit the time until it has a leader.
+        waits = [await started(cluster, each.acquire()) for each in permits[:3]]
         if is_split:
             await client.split(sorted(await keys(client))[1])
         for each in permits[3:]:
@@ -34,6 +41,58 @@ def test_a_semaphore_lists_its_holders_and_waiters_in_order(is_split):
             each.cancel()
 
     run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("roles", "splits", "holding"),
+    [("sssssss", [b"8", b"4"], 2), ("rwrwrrw", [b"s", b"read-8"], 1), ("rrrrrwr", [b"read-8", b"read-4"], 5)],
+)
+@pytest.mark.parametrize("has_stragglers", [False, True])
+@virtual_time
+async def test_a_divided_line_is_listed_in_the_order_of_admission(
+    clock, monkeypatch, roles, splits, holding, has_stragglers
+):
+    """The contenders take their locks in the opposite order of their joins, and their clients miss the splits."""
+    cluster = NodeTransport(clock)
+    prefix = b"_recipes/%b/x/line/" % (b"semaphore" if "s" in roles else b"rwlock")
+    labels = [str(number) for number in range(len(roles))]
+    turns = {label: asyncio.Event() for label in labels}
+    join, write = Contention._join, Leasing.write
+
+    async def join_in_turn(contention, *arguments):
+        await turns[contention._label].wait()
+        return await join(contention, *arguments)
+
+    async def write_except_one_frontier(leasing, command, *arguments):
+        if has_stragglers and command.HasField("proclaim") and turns["5"].is_set() and not turns["6"].is_set():
+            await asyncio.Event().wait()
+        return await write(leasing, command, *arguments)
+
+    monkeypatch.setattr(Contention, "_join", join_in_turn)
+    monkeypatch.setattr(Leasing, "write", write_except_one_frontier)
+    async with client_of(cluster, clock) as client:
+        semaphore, lock = client.semaphore("x", 2, timeout=600), client.rwlock("x", timeout=600)
+        permits = {"s": semaphore, "r": lock.read(), "w": lock.write()}
+        waits = []
+        for label, role in reversed([*zip(labels, roles, strict=True)]):
+            waits.append(asyncio.create_task(permits[role].acquire(token=label)))
+            await clock.sleep(0.01)
+
+        split_before = dict(zip("24", splits, strict=True))
+        for label, turn in turns.items():
+            if label in split_before:
+                cluster.node.split(prefix + split_before[label])
+            turn.set()
+            await clock.sleep(0.5)
+
+        recipe = semaphore if "s" in roles else lock
+        assert sum(wait.done() for wait in waits) == holding
+        assert (await recipe.holders(), await recipe.contenders()) == (labels[:holding], labels)
+        page = await lock_document(GatewayReader(cluster.node.gateway, NODE, clock), prefix)
+        assert [each["name"].split()[-1] for each in page["holders"]] == labels[:holding]
+        assert [each["name"].split()[-1] for each in page["waiters"]] == labels[holding:]
+        for each in waits:
+            each.cancel()
 
 
 @pytest.mark.deep

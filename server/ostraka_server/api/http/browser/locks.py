@@ -5,7 +5,6 @@ The viewer needs only the permission `monitor`, so no document contains the valu
 
 import heapq
 import re
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import takewhile
@@ -13,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from ostraka._protocol.key_ranges import prefix_end
+from ostraka._protocol.line_order import in_joining_order
 from ostraka._protocol.recipe_keys import LINE_KINDS, ROOT, Family, prefix_of_names
 from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.exchange_pb2 import Command
@@ -184,13 +184,7 @@ async def _line(reader: GatewayReader, subject: Subject) -> _Contenders:
         page = await _locks(reader, subject.address, page.locks[-1].name if page.locks else b"")
         owners |= {info.name: info.holder for info in page.locks if info.HasField("holder")}
 
-    # Like the SDK, order the contenders of one shard by their revisions, and those of several by their ages.
-    by_shard: defaultdict[bytes | None, list[KeyValue]] = defaultdict(list)
-    for row in sorted(await _rows(reader, subject.address), key=lambda row: row.create_revision):
-        if row.key in owners:  # Otherwise the contender has arrived between the two reads.
-            by_shard[reader.shard_end(row.key)].append(row)
-    line = list(heapq.merge(*by_shard.values(), key=lambda row: -owners[row.key].held_ms))
-
+    line = in_joining_order(subject.address, await _rows(reader, subject.address), owners)
     roles = [_role(row.key.removeprefix(subject.address)) for row in line]
     contenders = [
         _contender(owners[row.key], owners[row.key].held_ms, role) for row, role in zip(line, roles, strict=True)
