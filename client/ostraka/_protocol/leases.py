@@ -76,6 +76,9 @@ type Copying = dict[_CopyTarget, asyncio.Future[bool]]
 class Shards(Protocol):
     """The cluster, as one operation on leases sees it. All methods share one deadline, and raise `OstrakaError`."""
 
+    can_miss_splits: bool
+    """Whether the layout can still be outdated after `refresh`, because it comes from a node that may lag."""
+
     def starts(self) -> Sequence[bytes]:
         """Return the first key of each known shard, in order. The first is `SMALLEST_KEY`."""
 
@@ -211,10 +214,10 @@ class LeaseProtocol:
     # Finding, renewing and revoking
 
     async def find(self, lease: int) -> Mapping[bytes, LeaseInfo]:
-        """Read a lease in all shards. Return its copies, by a key in their shard."""
-        starts: Sequence[bytes] = ()
-        while starts != self._shards.starts():  # A split during the search may have made another copy.
-            starts = self._shards.starts()
+        """Read a lease in all shards. Return its copies, by a key in their shard, once the layout has those shards."""
+        shards = self._shards
+        while True:
+            starts = shards.starts()
             found = await asyncio.gather(*(self._search(lease, start) for start in starts))
             # A lease follows its lock's name or its home through a split, and may leave the start of its shard.
             copies = {
@@ -224,13 +227,18 @@ class LeaseProtocol:
             }
 
             # A search also covers the shards that are not in the layout yet. If a key does not lead to the copy that
-            # was found, that copy is in such a shard, and the search is repeated with the new layout.
-            reached = await asyncio.gather(
-                *(self._describe(LeasesRequest(key=key, lease=lease), key) for key in copies)
-            )
-            if any(info is None for info in reached):
-                await self._shards.refresh()
-        return copies
+            # was found, that copy is in such a shard, and the search is repeated until the layout has it.
+            reached = await asyncio.gather(*(self.locate(lease, key) for key in copies))
+            if not all(reached):
+                await shards.refresh()
+            elif starts == shards.starts():  # A split during the search may have made another copy.
+                return copies
+
+    async def locate(self, lease: int, key: bytes) -> bool:
+        """Wait until the layout has the shard of `key`, and return whether that shard has a copy of the lease."""
+        response = (await self._shards.read(Command(leases=LeasesRequest(key=key, lease=lease)), key)).leases
+        await self._shards.key_in(response.header.shard)
+        return bool(response.leases)
 
     async def renew(
         self, request: RenewRequest, on_renewed: Callable[[bytes, RenewResponse], object] = lambda *_: None
@@ -341,6 +349,8 @@ class LeaseProtocol:
         async def execute(step: _Visit | _Refresh) -> None:
             if isinstance(step, _Refresh):
                 await shards.refresh()
+                if shards.can_miss_splits:
+                    await scatter(self.find, lambda: leases)
                 return
 
             # A shard that no copy has named probably has none, which a read shows without a log entry.

@@ -22,7 +22,7 @@ from ostraka._protocol.scatter import scatter
 from ostraka._util.clock import Clock
 from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse
+from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RenewResponse
 
 SHORTEST_TTL_MS: Final = 100
 """The minimum TTL of a lease that the nodes accept."""
@@ -149,14 +149,8 @@ class LeaseCall:
                 lease_id, keys = lease, list(await self._protocol.find(lease))
             keys += (key for key, attached in leased if attached == lease)
             places += ((key, lease_id) for key in keys)
-        highest = {shards.shard_of(key): (key, lease_id) for key, lease_id in sorted(places)}
-
-        async def read(place: tuple[bytes, int]) -> None:
-            key, lease_id = place
-            reply = await shards.read(Command(leases=LeasesRequest(key=key, lease=lease_id)), key)
-            await shards.key_in(reply.leases.header.shard)
-
-        await scatter(read, highest.values)
+        highest = {shards.shard_of(key): (lease_id, key) for key, lease_id in sorted(places)}
+        await scatter(lambda place: self._protocol.locate(*place), highest.values)
 
     async def _copy(self, lease: HeldLease | int, keys: Mapping[int, bytes]) -> bool:
         """Copy a lease to the shards of `keys`. Return False if the lease has ended."""
@@ -217,6 +211,8 @@ class LeaseCall:
 
 class _ClientShards:
     """Sends the requests of one operation on leases from the SDK. See `protocol.Shards`."""
+
+    can_miss_splits = True
 
     def __init__(self, caller: ClusterCaller, batcher: Batcher, clock: Clock, timeout: float) -> None:
         self._caller = caller

@@ -125,9 +125,10 @@ def _read_leases(reply: Reply, command: Command, machine: Machine, time_ms: int)
     listed_keys = listed_bytes = 0
     for lease in found[:limit]:
         keys = list(islice(lease.keys, KEYS_PER_LEASE_MAX))
-        _fill_lease(reply.leases.leases.add(), lease, keys, time_ms)
+        info = reply.leases.leases.add()
+        _fill_lease(info, lease, keys, time_ms)
         listed_keys += len(keys)
-        listed_bytes += sum(map(len, keys))
+        listed_bytes += sum(map(len, keys)) + len(info.home)
         if listed_keys >= KEYS_PER_LISTING_MAX or listed_bytes >= BYTES_PER_LISTING_MAX:
             break
     reply.leases.more = len(found) > len(reply.leases.leases)

@@ -220,6 +220,8 @@ class _GatewayShards:
     `read` and `write` ignore their `key`, because the gateway routes each command by its contents.
     """
 
+    can_miss_splits = False
+
     def __init__(self, gateway: Gateway, clock: Clock, timeout_s: float | None) -> None:
         self.read_header = ResponseHeader()
         """The header of the latest read of leases. The response uses it if the request has written to no shard."""

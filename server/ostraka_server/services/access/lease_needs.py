@@ -13,7 +13,7 @@ from ostraka._util.background import Background
 from ostraka._util.clock import Clock
 from ostraka.v1.access_pb2 import LOCK, WRITE
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.lease_pb2 import LeaseKeysRequest, RenewRequest
+from ostraka.v1.lease_pb2 import LeaseKeysRequest, LeasesRequest, RenewRequest
 from ostraka_server.replica.calls.call import NODE
 from ostraka_server.replica.shard.group import Group
 from ostraka_server.routing.gateway.gateway import Gateway
@@ -90,29 +90,30 @@ class LeaseNeeds:
                 return _Copy(found.lock, found.sorted_keys(), found.also)
 
         if (shard, lease) not in self._fetched:
-            start = next((info.start for info in self._gateway.layout.shards if info.shard == shard), None)
-            if start is None:  # A client has named a shard that does not exist.
-                return _Copy()
             self._fetched[shard, lease] = None
-            self._background.start(self._remember(shard, lease, start or SMALLEST_KEY))
+            self._background.start(self._remember(shard, lease))
         return self._fetched[shard, lease]
 
-    async def _remember(self, shard: int, lease: int, key: bytes) -> None:
-        copy = await self._fetch(lease, key)
+    async def _remember(self, shard: int, lease: int) -> None:
+        copy = await self._fetch(shard, lease)
         self._fetched[shard, lease] = copy
 
         # A failure is forgotten immediately, so that the client's next attempt requests the copy again.
         forget = partial(self._fetched.pop, (shard, lease))
         self._clock.call_at(self._clock.now() + (0.0 if copy is None else COPY_LIFETIME_S), forget)
 
-    async def _fetch(self, lease: int, key: bytes) -> _Copy | None:
-        """Read the copy in the shard of `key`. Return None if that fails."""
+    async def _fetch(self, shard: int, lease: int) -> _Copy | None:
+        """Read the copy in a shard. Return None if that fails."""
         send = partial(execute, self._gateway, timeout_s=FETCH_TIMEOUT_S, caller=NODE)
 
-        # The response to a renewal lists the lease's other shards. This renewal adds 0 ms, so it extends nothing.
-        renewal = await send(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))
-        if renewal.HasField("error"):
-            return None
+        if self._first_key_of(shard) is None:
+            # A read of all shards succeeds only once this node knows every split.
+            everywhere = await send(Command(leases=LeasesRequest(start=SMALLEST_KEY, lease=lease)))
+            if everywhere.HasField("error"):
+                return None
+        key = self._first_key_of(shard)
+        if key is None:  # A client has named a shard that does not exist.
+            return _Copy()
 
         command = Command(lease_keys=LeaseKeysRequest(key=key, lease=lease))
         lock = b""
@@ -125,8 +126,17 @@ class LeaseNeeds:
                 lock = info.lock
                 keys += info.keys
             if not page.leases.more:
-                return _Copy(lock, keys, list(renewal.renew.shards))
+                break
             command.lease_keys.after = keys[-1]
+
+        # The response to a renewal lists the lease's other shards. This renewal adds 0 ms, so it extends nothing. It
+        # comes last, so that it also lists a shard to which a split has moved some keys since the first page.
+        renewal = await send(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))
+        return None if renewal.HasField("error") else _Copy(lock, keys, list(renewal.renew.shards))
+
+    def _first_key_of(self, shard: int) -> bytes | None:
+        """Return the first key of a shard, or None if this node does not know the shard."""
+        return next((info.start or SMALLEST_KEY for info in self._gateway.layout.shards if info.shard == shard), None)
 
 
 def missing_to_end(rights: Rights, lease: Lease) -> Need | None:

@@ -46,4 +46,6 @@ def halves_for(lease: Lease, at: bytes) -> Halves:
 
 def stable_key(lease: Lease) -> bytes:
     """Return a key that leads to this copy of a lease after any split, or b"" if the first key of its shard does."""
+    if lease.of_key and lease.keys:  # A put has created the lease, which ends in a half without its keys.
+        return next(iter(lease.keys))
     return lease.home[0] if lease.home and not lease.also else b""
