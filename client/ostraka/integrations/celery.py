@@ -101,10 +101,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     max_interval = _WAIT_S_MAX
 
     def __init__(self, app: Celery, *args: Any, **kwargs: Any) -> None:
-        self._prefix: str = app.conf.get("ostraka_beat_prefix") or f"celery-beat/{app.main or 'celery'}/"
-        url = app.conf.get("ostraka_url")
-        self._client = Client.from_url(url) if url else Client.from_env()
-        self._lock = self._new_lock(app)
+        is_embedded = isinstance(getattr(current_process(), "service", None), beat.Service)
+        self._worker_pid = os.getppid() if is_embedded else None
+        """The process of `celery worker --beat` that has started this one, if any."""
         self._unresolved: _Run | None = None
         """The run that may have been recorded, and whose task has not been sent."""
         self._producer: Any = None
@@ -114,10 +113,15 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         """The state that was last logged for each subject, such as "role"."""
         self._outage: type[Exception] | None = None
         """The class of the error that ended the latest tick, or None if that tick succeeded."""
-        is_embedded = isinstance(getattr(current_process(), "service", None), beat.Service)
-        self._worker_pid = os.getppid() if is_embedded else None
-        """The process of `celery worker --beat` that has started this one, if any."""
-        super().__init__(app, *args, **kwargs)
+        try:
+            self._prefix: str = app.conf.get("ostraka_beat_prefix") or f"celery-beat/{app.main or 'celery'}/"
+            url = app.conf.get("ostraka_url")
+            self._client = Client.from_url(url) if url else Client.from_env()
+            self._lock = self._new_lock(app)
+            super().__init__(app, *args, **kwargs)
+        except Exception as error:
+            self._stop_worker(error)
+            raise
 
     def _new_lock(self, app: Celery) -> Lock:
         timeout = app.conf.get("ostraka_beat_lock_timeout")
@@ -178,7 +182,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         """Ask the worker of an embedded beat for a warm shutdown, because Celery would never restart that beat."""
         if (parent := os.getppid()) == self._worker_pid:  # The parent changes if the worker has already exited.
             _logger.critical("beat: The worker is stopped, because its embedded beat cannot continue: %s", error)
-            os.kill(parent, signal.SIGTERM)
+            os.kill(parent, signal.SIGINT)  # After SIGTERM, it would exit with status 0, and not be restarted.
 
     def _try_to_become_active(self) -> bool:
         """Return whether this process holds the lock, after waiting briefly for it if necessary."""

@@ -284,7 +284,18 @@ def test_a_standby_with_another_broker_exits_with_its_worker_and_never_waits_for
 
     with pytest.raises(ImproperlyConfigured, match="its own ostraka_beat_prefix"):
         standby.tick()
-    assert signalled == [(os.getppid(), signal.SIGTERM)] * is_embedded
+    assert signalled == [(os.getppid(), signal.SIGINT)] * is_embedded
+
+
+@pytest.mark.parametrize("mistake", [{"ostraka_beat_lock_timeout": -1}, {"schedule": {"report": "hourly"}}])
+def test_an_embedded_beat_that_cannot_start_stops_its_worker(site, monkeypatch, mistake):
+    embedded, signalled = beat.EmbeddedService(site.beat().app), []
+    monkeypatch.setattr(integration, "current_process", lambda: embedded)
+    monkeypatch.setattr(os, "kill", lambda *arguments: signalled.append(arguments))
+
+    with pytest.raises((ValueError, AttributeError)):
+        site.beat(**mistake)
+    assert signalled == [(os.getppid(), signal.SIGINT)]
 
 
 @pytest.mark.deep

@@ -73,7 +73,7 @@ def test_no_run_is_sent_twice_while_processes_and_nodes_fail(tmp_path):
     assert max(numbers) - len(numbers) <= 2, "only SIGKILL, or SIGTERM after a lost response, can lose a run"
 
 
-def test_a_worker_exits_if_its_embedded_beat_finds_another_broker(tmp_path):
+def test_a_worker_exits_with_an_error_if_its_embedded_beat_finds_another_broker(tmp_path):
     (tmp_path / "queue").mkdir()
     with (
         Cluster(nodes=1, timeout=HANG_S) as cluster,
@@ -101,3 +101,4 @@ def test_a_worker_exits_if_its_embedded_beat_finds_another_broker(tmp_path):
             timeout=HANG_S,
         )
     assert "The worker is stopped" in worker.stdout and "another broker URL" in worker.stdout
+    assert "Warm shutdown" in worker.stdout and worker.returncode == 1
