@@ -9,13 +9,14 @@ import ctypes
 import fcntl
 import heapq
 import itertools
-import multiprocessing
+import json
 import os
 import random
 import select
 import signal
 import struct
 import subprocess
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -88,9 +89,10 @@ def emulated(link: Link, congestion_control: str, mtu: int = MTU) -> Iterator[Ne
                 namespaces[site] = stack.enter_context(_current_namespace())
                 devices[site] = stack.enter_context(_device(site, congestion_control, mtu))
 
-        carrier = multiprocessing.get_context("fork").Process(target=_Carrier(devices, link).run)
-        carrier.start()
-        stack.callback(carrier.join)
+        # The caller may have threads, so a fork could deadlock. This file runs as the child's program instead.
+        arguments = json.dumps([os.getpid(), [*devices.items()], link])
+        command = [sys.executable, "-P", __file__, arguments]
+        carrier = stack.enter_context(subprocess.Popen(command, pass_fds=[*devices.values()]))
         stack.callback(carrier.kill)
 
         network = Network(namespaces)
@@ -140,10 +142,10 @@ def _device(site: int, congestion_control: str, mtu: int) -> Iterator[int]:
 class _Carrier:
     """Delivers each packet half a round trip after its link has transmitted it."""
 
-    def __init__(self, devices: Mapping[int, int], link: Link) -> None:
+    def __init__(self, parent: int, devices: Mapping[int, int], link: Link) -> None:
         self._devices = devices
         self._link = link
-        self._parent = os.getpid()
+        self._parent = parent
         self._in_flight: list[tuple[float, int, int, bytes]] = []
         self._busy_until = defaultdict[tuple[int, int], float](float)
         self._order = itertools.count()
@@ -179,3 +181,12 @@ class _Carrier:
         end = start + len(packet) * 8e-6 / self._link.mbit_per_s
         self._busy_until[source, target] = end
         heapq.heappush(self._in_flight, (end + self._link.round_trip_ms / 2000, next(self._order), target, packet))
+
+
+def _main() -> None:
+    parent, devices, link = json.loads(sys.argv[1])
+    _Carrier(parent, dict(devices), Link(*link)).run()
+
+
+if __name__ == "__main__":
+    _main()
