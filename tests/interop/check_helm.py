@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.chart import PREVIOUS_CHART
-from tests.deploy.conftest import image  # noqa: F401
+from tests.deploy.conftest import image  # noqa: F401  # It is a fixture.
 from tests.deploy.image import Image
 from tests.interop.kubelet import CRASHING, Kubelet
 from tests.interop.kubernetes import ApiServer

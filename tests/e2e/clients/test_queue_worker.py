@@ -18,7 +18,7 @@ from ostraka._aio.sigterm import on_sigterm
 from ostraka.errors import ClientClosed
 from ostraka.txn import Enqueue, Increment
 from tests.client.internals import core_of
-from tests.e2e.clients.queue_fixtures import HANG_S, LONG_TTL_S, client, cluster  # noqa: F401
+from tests.e2e.clients.queue_fixtures import HANG_S, LONG_TTL_S, client, cluster  # noqa: F401  # Fixtures.
 from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.repo.sources import ROOT
 

@@ -18,7 +18,7 @@ from ostraka_server.services.hosting.lost_files import is_expendable
 from tests.rigs.clocks import virtual_time
 from tests.rigs.node.disk import Disk
 from tests.rigs.node.hosted import HostedNode
-from tests.server.replica.disk.store.closing import closed_stores  # noqa: F401
+from tests.server.replica.disk.store.closing import closed_stores  # noqa: F401  # It is an autouse fixture.
 from tests.server.replica.disk.tampering import TAMPERINGS
 from tests.server.replica.shard.calls import put
 from tests.server.services.hosting.files import started_on_files

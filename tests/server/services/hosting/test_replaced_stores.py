@@ -5,7 +5,7 @@ import sqlite3
 import pytest
 
 from tests.rigs.clocks import virtual_time
-from tests.server.replica.disk.store.closing import closed_stores  # noqa: F401
+from tests.server.replica.disk.store.closing import closed_stores  # noqa: F401  # It is an autouse fixture.
 from tests.server.replica.shard.calls import put
 from tests.server.services.hosting.files import started_on_files
 from tests.server.services.hosting.progress import lose, received

@@ -15,7 +15,7 @@ from ostraka_server.services.cluster.splitter import Splitter
 from tests.rigs.clocks import turns, virtual_time
 from tests.rigs.node.disk import Disk
 from tests.rigs.node.hosted import CONFIG, NEW, HostedNode
-from tests.server.replica.disk.store.closing import closed_stores  # noqa: F401
+from tests.server.replica.disk.store.closing import closed_stores  # noqa: F401  # It is an autouse fixture.
 from tests.server.replica.disk.store.split_stores import KEYS, delete_all_outside, filled, keys_in
 from tests.server.replica.driver.idle_groups import IdleGroups
 from tests.server.replica.shard.calls import get, put

@@ -5,7 +5,7 @@ import pytest
 from ostraka_server.routing.gateway.routing import FIRST_GROUP
 from tests.rigs.clocks import virtual_time
 from tests.rigs.node.hosted import NEW
-from tests.server.replica.disk.store.closing import closed_stores  # noqa: F401
+from tests.server.replica.disk.store.closing import closed_stores  # noqa: F401  # It is an autouse fixture.
 from tests.server.replica.shard.calls import get, put
 from tests.server.rules.machine.commands import compact, delete
 from tests.server.services.hosting.files import started_on_files
