@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -69,6 +70,13 @@ def policy_rows(mode: AccessMode.ValueType | None) -> dict[bytes, bytes]:
 
 def backup_in(mode: str, directory: Path) -> Path:
     return write_backup(directory / f"{mode}.db", settings=policy_rows(MODES[mode]))
+
+
+def with_emergency_token(directory: Path) -> Access:
+    token_file = directory / "emergency.token"
+    token_file.write_text(EMERGENCY)
+    token_file.chmod(0o600)
+    return Access(admin_token_file=token_file)
 
 
 async def restore_as(
@@ -139,12 +147,10 @@ def test_no_client_sees_an_empty_cluster_whenever_everything_is_killed(tmp_path:
 @pytest.mark.parametrize("mode", MODES)
 def test_the_cluster_gets_the_mode_and_the_credentials_of_the_backup(tmp_path: Path, mode: str) -> None:
     path = backup_in(mode, tmp_path)
-    token_file = tmp_path / "emergency.token"
-    token_file.write_text(EMERGENCY)
-    token_file.chmod(0o600)
+    access = with_emergency_token(tmp_path)
 
     async def scenario(cluster: Cluster) -> None:
-        hosts = founders(cluster, "a", access=Access(admin_token_file=token_file))
+        hosts = founders(cluster, "a", access=access)
         for is_repeated in (False, True):
             restored = await restore_as(cluster, hosts, path, {"token": EMERGENCY})
             assert (restored.resumed, restored.founders) == (is_repeated, () if is_repeated else ("a",))
@@ -247,7 +253,35 @@ def test_neither_init_nor_a_split_opens_a_cluster_that_waits_for_a_restore(tmp_p
         for key in "az":
             with pytest.raises(NodeNotReady, match="being restored"):
                 await client.put(key, "value")
+        with pytest.raises(ChangeRejected, match="has not finished: run the same `ostraka restore` command again"):
+            await client.init_cluster()
         assert (await restore_as(cluster, hosts, path, {})).shards == 3
+        assert not (await client.init_cluster()).changed
+
+    run(scenario, size=1)
+
+
+@pytest.mark.deep
+def test_the_emergency_token_does_not_find_the_cluster_empty(tmp_path: Path) -> None:
+    path = backup_in("on", tmp_path)
+    access = with_emergency_token(tmp_path)
+
+    async def scenario(cluster: Cluster) -> None:
+        hosts = founders(cluster, "a", access=access)
+        with (
+            patch.object(handlers, "_close_shards", side_effect=rejected("the test has interrupted the restore")),
+            pytest.raises(RestoreRejected, match="the test has interrupted"),
+        ):
+            await restore_as(cluster, hosts, path, {"token": EMERGENCY})
+
+        client = cluster.client(hosts[0].address, token=EMERGENCY, timeout=2)
+        for request in (partial(client.get, KEY), partial(client.put, "k", "v"), client.count, client.access.policy):
+            with pytest.raises(NodeNotReady, match="formed for a restore"):
+                await request()
+        assert not (await client.status(hosts[0].address)).ready
+
+        await restore_as(cluster, hosts, path, {"token": EMERGENCY})
+        assert await client.count() == len(ROWS)
 
     run(scenario, size=1)
 

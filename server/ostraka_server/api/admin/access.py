@@ -108,6 +108,8 @@ def _loaded_source(rpc: AdminRpc[Any]) -> PolicySource:
     if source.policy.version == 0 and source.newest.version > 0:
         why = f"node {rpc.node.status.name} has not received the access policy yet: use another node"
         raise RequestFailed(Condition.LOADING.reply(why))
+    if source.is_closed and source.rejection is not None:  # Its empty policy would look like mode `off`.
+        raise RequestFailed(source.rejection)
     return source
 
 

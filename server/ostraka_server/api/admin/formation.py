@@ -1,9 +1,11 @@
 """The handlers that form a cluster. `peers/founding.py` does that, on the terms that `access/charters.py` chooses."""
 
+from ostraka._protocol.etcd_prefix import how_to_resume
 from ostraka._util.waiting import until
 from ostraka.v1.access_pb2 import ACCESS_OFF
 from ostraka.v1.cluster_pb2 import FormRequest, InitRequest, InitResponse
 from ostraka_server.api.admin.rpc import AdminRpc
+from ostraka_server.api.admin.status import restore_state
 from ostraka_server.replica.calls.conditions import Condition
 from ostraka_server.replica.calls.errors import RequestFailed
 from ostraka_server.routing.peers.founding import POLL_S, WAIT_SHARE
@@ -43,6 +45,10 @@ async def form(rpc: AdminRpc[FormRequest]) -> InitResponse:
     if not is_open():
         why = "the cluster has been formed, but does not serve yet: check that its nodes are running, and try again"
         raise RequestFailed(Condition.FORMING.reply(why, surely_not_done=False))
+    if not response.changed:
+        restore = await restore_state(rpc, max(0.0, deadline - node.clock.now()))
+        if restore.closed:
+            raise rejected(f"a restore of {restore.backup} has not finished: {how_to_resume(restore.backup)}")
 
     response.mode = source.policy.mode
     try:

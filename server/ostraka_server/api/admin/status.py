@@ -4,11 +4,13 @@ Only Status and Members work before the cluster is formed. A removed node serves
 itself, and Members and Shards, which SDKs need to find the other nodes.
 """
 
+from typing import Any
+
 from ostraka._protocol import restore_names
 from ostraka._protocol.key_ranges import SMALLEST_KEY
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.restore_pb2 import RestoreStateRequest
+from ostraka.v1.restore_pb2 import RestoreResponse, RestoreStateRequest
 from ostraka.v1.top_pb2 import TopRequest, TopResponse
 from ostraka_server.api.admin.rpc import AdminRpc
 from ostraka_server.replica.calls import errors
@@ -48,11 +50,17 @@ async def members(rpc: AdminRpc[pb.MembersRequest]) -> pb.MembersResponse:
 
 async def _restored_from(rpc: AdminRpc[pb.MembersRequest]) -> int:
     """Return the source of a finished restore, or 0. A restore has finished once it has opened the first shard."""
+    restore = await restore_state(rpc, rpc.timeout_s)
+    return 0 if restore.closed else restore_names.source_of(restore.backup)
+
+
+async def restore_state(rpc: AdminRpc[Any], timeout_s: float) -> RestoreResponse:
+    """Return the state of the first shard's restore, which decides for the whole cluster. Raises RequestFailed."""
     command = Command(restore_state=RestoreStateRequest(key=SMALLEST_KEY))
-    reply = await execute(rpc.node.gateway, command, rpc.timeout_s, NODE)
+    reply = await execute(rpc.node.gateway, command, timeout_s, NODE)
     if reply.HasField("error"):
         raise RequestFailed(reply)
-    return 0 if reply.restore.closed else restore_names.source_of(reply.restore.backup)
+    return reply.restore
 
 
 def shards(rpc: AdminRpc[pb.ShardsRequest]) -> pb.ShardsResponse:

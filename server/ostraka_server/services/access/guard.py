@@ -18,7 +18,7 @@ Each RPC has one `ClientCaller`, which is used in this order:
 Admission has five steps, and the first error ends it:
 
     1. Doubt         A node in doubt rejects a caller who lacks an identity or one of the needs.
-    2. Staleness     A stale node rejects everyone except the holder of its admin token.
+    2. Staleness     A stale node rejects everyone except the holder of its admin token (`_passes_staleness`).
     3. Credentials   The caller must have an identity (`authentication.py`).
     4. Limits        The user must have some allowance left (`rate_limits.py`).
     5. Permissions   The user's rights must cover all needs.
@@ -485,6 +485,15 @@ class ClientCaller(Caller):
 
     # The steps of the checks
 
+    def _passes_staleness(self) -> bool:
+        """Return whether the caller has the admin token, and the cluster does not wait for a restore to begin.
+
+        Until a restore has stored its policy, the shards may be open and empty. A read or a backup would then find no
+        keys, and a write would make the restore impossible.
+        """
+        source = self._source
+        return self.is_local_admin and not (source.awaits_restore and not source.newest.version)
+
     def _gate(self, operation: str, *, enforced_only: bool) -> Identity | Reply | None:
         """Check the node's staleness and the caller's credentials, and return the identity to limit and authorize.
 
@@ -492,7 +501,7 @@ class ClientCaller(Caller):
         treats mode `audit` like `off`, so that a request that is checked again is not recorded twice.
         """
         source = self._source
-        if source.rejection is not None and not self.is_local_admin:
+        if source.rejection is not None and not self._passes_staleness():
             return source.rejection
         if self._relies_on_token and (rejection := self._rejection_if_token_ended(operation)):
             return rejection
@@ -509,7 +518,7 @@ class ClientCaller(Caller):
 
         Every put and get passes through here, so this method does not call `_gate`.
         """
-        if self._source.rejection is not None and not self._principal.authentication.is_local_admin:
+        if self._source.rejection is not None and not self._passes_staleness():
             return self._source.rejection
         if identity is None:
             return self._guard.authorizer.unauthenticated(self._principal, spec.name)

@@ -46,6 +46,7 @@ class _Source:
         self.policy = Policy()
         self.rejection: Reply | None = None
         self.doubt: Reply | None = None
+        self.awaits_restore = False
         self.listeners: list[Any] = []
         self.feature_level = HIGHEST
         self.cluster = 1
