@@ -126,6 +126,15 @@ class Authority:
         return certificate.not_valid_after_utc
 
 
+def is_mismatched(crt: Path, key: Path) -> bool:
+    """Return whether both files can be read, and the key is not that of the certificate."""
+    try:
+        certificate = x509.load_pem_x509_certificate(crt.read_bytes())
+        return load_pem_private_key(key.read_bytes(), None).public_key() != certificate.public_key()
+    except OSError, ValueError, TypeError:
+        return False
+
+
 def _self_signed(name: str, key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     builder = _builder(subject, subject, key, CA_DAYS, datetime.max.replace(tzinfo=UTC))

@@ -1,7 +1,7 @@
 """The `certs` command, which creates the certificates and the configuration files of a cluster."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from ipaddress import ip_address
 from pathlib import Path
@@ -19,7 +19,7 @@ from ostraka_cli.common.output.node_directories import CONFIGURATION, DEFAULT_CL
 from ostraka_cli.common.output.printer import Table
 from ostraka_cli.common.parameters import valid_name
 from ostraka_cli.common.session import Failure, Session
-lazy from ostraka_cli.access.certificate_authority import Authority
+lazy from ostraka_cli.access.certificate_authority import Authority, is_mismatched
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 """Loopback names, which are included in every node certificate."""
@@ -175,6 +175,8 @@ def certs(
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         servers = NodeDirectories(directory, cluster) if nodes else None
+        if servers is not None:
+            _check_pairs(directory, set(servers.names) - {node.name for node in nodes})
         created = create_certificates(directory, nodes, clients, days)
         if servers is not None:
             if not presence.exists(directory / "client-ca.crt"):  # Every node.toml names this file.
@@ -194,6 +196,17 @@ def certs(
     document = [{"cert": str(cert.file), "name": cert.name, "expires": cert.expires.isoformat()} for cert in created]
     session.json |= json  # The option can also precede the command name.
     session.print(document, [Table(("CERTIFICATE", "NAME", "EXPIRES"), rows), *lines])
+
+
+def _check_pairs(directory: Path, nodes: Iterable[str]) -> None:
+    """Raise ValueError if a node's directory would get a certificate and a key with which the node cannot start."""
+    for name in sorted(nodes):
+        crt, key = directory / f"{name}.crt", directory / f"{name}.key"
+        if is_mismatched(crt, key):
+            raise ValueError(
+                f"{key} does not match the certificate {crt}, as after an interrupted renewal; repeat that renewal, or "
+                f"add --node {name}=HOST"
+            )
 
 
 def _report(directory: Path, servers: NodeDirectories, named: Sequence[str]) -> list[str]:

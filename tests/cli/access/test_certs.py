@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager
 from itertools import count
 from pathlib import Path
 from typing import BinaryIO
+from unittest.mock import patch
 
 import pytest
 from cryptography import x509
@@ -188,6 +189,18 @@ def test_nodes_that_the_configuration_omits_are_named(ostraka: Runner, tmp_path:
 
 
 @pytest.mark.deep
+def test_half_of_a_renewal_never_reaches_the_directory_of_a_node(ostraka: Runner, tmp_path: Path) -> None:
+    command = "certs", str(tmp_path), "--node"
+    assert ostraka(*command, "n1=db1").code == 0
+    with patch.object(certificate_authority, "_write_key", side_effect=OSError("interrupted")):
+        assert ostraka(*command, "n1=db1").code != 0
+
+    outcome = ostraka(*command, "n2=db2")
+    assert outcome.code == 4 and b"--node n1=HOST" in outcome.err
+    assert client_contexts(Tls(*(tmp_path / "n1" / name for name in ("ca.crt", "n1.crt", "n1.key"))))
+    assert ostraka(*command, "n2=db2", "--node", "n1=db1").code == 0
+
+
 def test_a_run_that_was_interrupted_at_any_file_can_be_repeated(ostraka: Runner, tmp_path: Path, monkeypatch) -> None:
     writes_left = 0
 
