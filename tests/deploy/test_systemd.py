@@ -4,6 +4,7 @@ import asyncio
 import os
 import re
 import shlex
+import subprocess
 import sys
 from dataclasses import dataclass, replace
 from functools import partial
@@ -59,6 +60,13 @@ def test_a_service_has_a_low_exposure_score(unit: Path) -> None:
     exposure = re.search(r"Overall exposure level for \S+: ([\d.]+)", report)
     assert exposure
     assert float(exposure[1]) <= EXPOSURE_MAX
+
+
+def test_the_continuous_backup_does_not_start_with_a_backup_file() -> None:
+    check = shlex.split(systemd.setting("ExecStartPre", systemd.FOLLOW).replace("$$", "$"))
+    subprocess.run(check, env={}, check=True)
+    result = subprocess.run(check, env={"BACKUP_FILE": "/mnt/shop.db"}, capture_output=True, text=True, check=False)
+    assert result.returncode == 2 and "BACKUP_DIRECTORY" in result.stderr
 
 
 def test_at_most_ten_commands_follow_the_installation() -> None:
