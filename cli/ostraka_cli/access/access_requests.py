@@ -4,15 +4,19 @@ Each `request` uses a new client, which sends it to a configured endpoint. The c
 token in `access.admin_token_file`, which only one node may accept.
 """
 
-from collections.abc import Awaitable, Callable, Iterable
-from typing import TypedDict
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO, TypedDict
 
 import click
 
+from ostraka._protocol import tokens
 from ostraka.v1.access_pb2 import ACCESS_ON, ChangePolicyResponse, Role, User
 from ostraka_cli.common.exits import Exit
-from ostraka_cli.common.output.access import listed, shown
+from ostraka_cli.common.output.access import listed, shown, token_id
 from ostraka_cli.common.output.console import warn
+from ostraka_cli.common.output.token_files import token_in, token_output
 from ostraka_cli.common.parameters import optional_bytes, stacked
 from ostraka_cli.common.session import Failure, Session
 lazy from ostraka._aio.access import Access
@@ -59,6 +63,20 @@ def request[Result](session: Session, call: Callable[[Access], Awaitable[Result]
             raise click.UsageError(shown(str(error))) from None
 
     return session.run(work)
+
+
+@contextmanager
+def token_file_of(session: Session, user: str, path: Path) -> Iterator[BinaryIO]:
+    """Do as `token_output`, but reject a file that has another user's token, which may be the only admin's."""
+    with token_output(path) as file:
+        if (previous := token_in(path)) is not None:
+            for owner in request(session, lambda access: access.policy()).users:
+                if owner.name != user and tokens.id_of(previous) in map(token_id, owner.tokens):
+                    raise click.UsageError(
+                        f"{path} has a token of the user '{shown(owner.name)}', so it was not replaced: choose another "
+                        "name, or delete it first"
+                    )
+        yield file
 
 
 def named[Named: (User, Role)](found: Iterable[Named], kind: str, name: str) -> Named:

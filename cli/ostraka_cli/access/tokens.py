@@ -15,13 +15,13 @@ from ostraka_cli.access.access_requests import (
     named,
     report,
     request,
+    token_file_of,
     warn_of_unconfirmed,
     warn_unless_enforced,
 )
 from ostraka_cli.common.exits import Exit
 from ostraka_cli.common.output.access import bare, shown, time_of, token_id, token_json
 from ostraka_cli.common.output.printer import Note, Table
-from ostraka_cli.common.output.token_files import token_output
 from ostraka_cli.common.parameters import PathType, Seconds, as_bad_parameter
 from ostraka_cli.common.session import Session, pass_session
 
@@ -62,7 +62,7 @@ def create(session: Session, user: str, ttl: float | None, label: str, output: P
 
     Standard output contains only the token, and its ID goes to standard error. The cluster stores only a hash, so the
     token cannot be shown again. Prefer --output to a redirection, which creates a file that others may be able to read.
-    An existing FILE must be empty or contain a token from this command. It is replaced atomically.
+    An existing FILE must be empty or contain a token that no other user has. It is replaced atomically.
 
     \b
     Examples:
@@ -70,7 +70,7 @@ def create(session: Session, user: str, ttl: float | None, label: str, output: P
       ostraka token create checkout --label "web server 3" --output checkout.token
     """
     # The file is opened first, so that an unwritable path does not leave a valid token that nobody knows.
-    with nullcontext() if output is None else token_output(output) as file:
+    with nullcontext() if output is None else token_file_of(session, user, output) as file:
         created = request(session, lambda access: access.create_token(user, ttl=ttl, label=label))
         if file is not None:
             file.write(f"{created.token}\n".encode())

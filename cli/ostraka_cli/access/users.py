@@ -11,7 +11,15 @@ import click
 from ostraka._protocol import tokens
 from ostraka._util.parsing.numbers import size, whole_number
 from ostraka.v1.access_pb2 import ChangePolicyResponse, PolicyChange, Role
-from ostraka_cli.access.access_requests import EXIT_CODES, keys_of, named, report, request, warn_unless_enforced
+from ostraka_cli.access.access_requests import (
+    EXIT_CODES,
+    keys_of,
+    named,
+    report,
+    request,
+    token_file_of,
+    warn_unless_enforced,
+)
 from ostraka_cli.access.grant_checks import likely_mistake
 from ostraka_cli.common.exits import Exit
 from ostraka_cli.common.output.access import (
@@ -26,7 +34,6 @@ from ostraka_cli.common.output.access import (
 )
 from ostraka_cli.common.output.console import warn
 from ostraka_cli.common.output.printer import Table
-from ostraka_cli.common.output.token_files import token_output
 from ostraka_cli.common.parameters import PathType, as_bad_parameter, as_usage_error, stacked
 from ostraka_cli.common.session import Failure, Session, pass_session
 lazy from ostraka._aio.access import Access, new_user, role_with
@@ -154,7 +161,7 @@ def add(
         return await access.change(*changes)
 
     # The file is opened first, so that an unwritable path does not leave a valid token that nobody knows.
-    with nullcontext() if output is None else token_output(output) as file:
+    with nullcontext() if output is None else token_file_of(session, name, output) as file:
         change = request(session, create)
         if file is not None:
             file.write(f"{token}\n".encode())

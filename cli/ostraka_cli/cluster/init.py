@@ -9,18 +9,22 @@ from ostraka._protocol import tokens
 from ostraka._util import presence
 from ostraka.errors import Unauthenticated, _AdminTokenNeeded
 from ostraka.v1.cluster_pb2 import InitResponse
+from ostraka_cli.common.exits import Exit
 from ostraka_cli.common.output.access import mode_of, shown
 from ostraka_cli.common.output.console import note
-from ostraka_cli.common.output.token_files import token_output
+from ostraka_cli.common.output.token_files import token_in, token_output
 from ostraka_cli.common.parameters import PathType
 from ostraka_cli.common.session import Failure, Session, pass_session
 lazy from ostraka._aio.access import Mode
+
+_MODES = "on", "audit", "off"
+"""The modes of access control, from the strictest to the weakest."""
 
 
 @click.command()
 @click.option(
     "--access",
-    type=click.Choice(["on", "audit", "off"]),
+    type=click.Choice(_MODES),
     help="The mode of access control. [default: on if the nodes require TLS and serve other hosts, and otherwise off]",
 )
 @click.option(
@@ -43,9 +47,9 @@ def init(session: Session, access: Mode | None, output: Path) -> None:
     `admin` gets a new token. It is written to --output before the cluster is formed, so it cannot be lost.
 
     The command waits up to --timeout for every node in `members` and `join` to respond. It is rejected with exit code 4
-    if some of these nodes belong to a cluster or have found one. If all of them do, it changes nothing and succeeds, so
-    it is safe to repeat. Do not run it automatically when nodes start: after a loss of all data, it would give
-    applications an empty cluster.
+    if some of these nodes belong to a cluster or have found one. If all of them do, it changes nothing, so it is safe
+    to repeat. It then succeeds, unless a restore is unfinished or the cluster's mode is weaker than --access. Do not
+    run it automatically when nodes start: after a loss of all data, it would give applications an empty cluster.
 
     \b
     Examples:
@@ -69,6 +73,12 @@ def init(session: Session, access: Mode | None, output: Path) -> None:
     cluster = f"{response.header.cluster:016x}"
     founders = list(response.founders)
     mode = mode_of(response.mode)
+    if access is not None and mode in _MODES[_MODES.index(access) + 1 :]:
+        raise Failure(
+            f"cluster {cluster} already exists with the access mode {mode}, so nothing was changed: create an admin "
+            f"if it has none, and run `ostraka access {access}`",
+            Exit.REFUSED,
+        )
     if response.changed:
         lines = [f"formed cluster {cluster} of the nodes {', '.join(founders)}"]
     else:
@@ -90,9 +100,9 @@ def _form(session: Session, access: Mode | None, token: str | None = None) -> In
 def _saved_token(path: Path) -> str:
     """Return the token in a file that an earlier run has written, or else write a new one to it."""
     with token_output(path) as file:  # This rejects a file that has anything else, such as the emergency token.
-        is_new = not presence.exists(path) or not path.stat().st_size
-        token = tokens.generate() if is_new else tokens.read(path)
+        saved = token_in(path)
+        token = saved or tokens.generate()
         file.write(f"{token}\n".encode())
-    if is_new:
+    if saved is None:
         note(f"Wrote the first admin's token to {shown(str(path))}.")
     return token

@@ -62,7 +62,8 @@ def test_the_error_of_turning_access_on_leads_to_a_working_setup(command, tmp_pa
     assert (status["mode"], status["admins"], status["unconfirmed_nodes"]) == ("on", ["alice"], [])
 
     before = (tmp_path / "alice.token").read_text()
-    command("--token-file alice.token token create nobody --output alice.token", 4)
+    command("--token-file alice.token token create nobody --output alice.token", 2)
+    command("token create alice --output alice.token", 4)
     assert (tmp_path / "alice.token").read_text() == before
     assert "is off" in command("--token-file alice.token access off")[0]
     assert "already off" in command("access off")[0]
@@ -275,6 +276,28 @@ def test_a_new_token_replaces_an_empty_file_and_an_earlier_token(command, tmp_pa
     first = file.read_text()
     command("token create u --output u.token")
     assert first.startswith("ostraka_") and file.read_text() not in ("", first)
+
+
+@pytest.mark.e2e
+def test_a_new_token_does_not_replace_the_token_of_another_user(command, tmp_path):
+    command("user add owner --permissions admin --output owner.token")
+    command("user add other")
+    before = (tmp_path / "owner.token").read_text()
+    for line in ("token create other", "user add third"):
+        assert "a token of the user 'owner'" in command(f"{line} --output owner.token", 2)[1]
+    assert (tmp_path / "owner.token").read_text() == before
+    command("user show third", 1)
+
+    command("token revoke --file owner.token")
+    command("token create other --output owner.token")
+
+
+@pytest.mark.e2e
+def test_init_does_not_succeed_if_the_cluster_is_less_protected_than_requested(command):
+    for mode in ("on", "audit"):
+        assert f"run `ostraka access {mode}`" in command(f"init --access {mode}", 4)[1]
+    for line in ("init", "init --access off"):
+        assert "nothing was changed" in command(line)[0]
 
 
 @pytest.mark.e2e

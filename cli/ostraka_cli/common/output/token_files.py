@@ -31,11 +31,15 @@ def token_output(path: Path) -> Iterator[BinaryIO]:
         raise click.ClickException(f"cannot write {path}: {error.strerror}") from error
 
 
+def token_in(path: Path) -> str | None:
+    """Return the token in a file, or None if the file is missing or empty. Raises ValueError for other contents."""
+    return tokens.read(path) if presence.exists(path) and path.stat().st_size else None
+
+
 def _is_replaceable(path: Path) -> bool:
     """Return whether a file is missing, empty, or has only a token for which the cluster can issue a successor."""
-    if not presence.exists(path) or not path.stat().st_size:
-        return True
     try:
-        return tokens.is_generated(tokens.read(path))
+        token = token_in(path)
     except ValueError:
         return False
+    return token is None or tokens.is_generated(token)
