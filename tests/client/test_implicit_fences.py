@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import sys
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial
@@ -247,6 +248,10 @@ def test_a_generator_is_fenced_in_whichever_context_it_continues(kind, is_lost, 
         ("orders/0", "orders/1", False),
         ("orders/1.", "orders/1/", False),
         ("orders/10", "orders/2", False),
+        ("orders/0", "orders/1.", True),
+        ("orders/0", "\0", True),
+        ("orders/1.", "\0", True),
+        ("orders/10", "\0", False),
     ],
 )
 @virtual_time
@@ -494,6 +499,27 @@ async def test_a_failing_block_without_tasks_searches_for_none(clock):
                 await client.put("x", "2")
                 raise KeyError
         assert not all_tasks.called
+
+
+@pytest.mark.parametrize("span", [(b"carts/", b"carts0"), (b"users/", b"\0")], ids=["prefix", "unbounded"])
+@virtual_time
+async def test_a_range_delete_calls_no_function_for_each_unrelated_lock(clock, span):
+    def calls_of_a_search():
+        events = []
+        previous = sys.getprofile()
+        sys.setprofile(lambda frame, event, _: events.append(event) if frame.f_globals is vars(blocks) else None)
+        try:
+            assert blocks.guarding([span]) == []
+        finally:
+            sys.setprofile(previous)
+        return len(events)
+
+    async with Node(clock).client() as client, AsyncExitStack() as stack:
+        counts = set()
+        for number in range(3):
+            await stack.enter_async_context(client.lock(f"orders/{number}"))
+            counts.add(calls_of_a_search())
+        assert len(counts) == 1
 
 
 def test_an_abandoned_block_is_forgotten():
