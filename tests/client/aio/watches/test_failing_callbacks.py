@@ -109,6 +109,19 @@ def test_closing_ends_the_pause_and_leaves_the_position_before_the_change(kind, 
 
 
 @with_client
+async def test_a_closed_subscription_does_not_log_that_it_repeats_a_call(cluster, client, clock, caplog):
+    @client.on_change(prefix="", after=1)
+    async def fail(event):
+        await fail.close()
+        raise KeyError
+
+    await put_all(client, "a")
+    await fail.wait()
+    (message,) = [record.getMessage() for record in caplog.records if record.exc_info]
+    assert "repeated" not in message
+
+
+@with_client
 async def test_each_change_has_30_seconds_with_growing_pauses(cluster, client, clock):
     times = {b"a": [], b"b": []}
 
