@@ -178,6 +178,9 @@ class Level(IntEnum):
     LEASE_HOMES = 18
     """A lease records the key of its grant, so that a split can drop the copy in the half that does not need it."""
 
+    LEDGER_SLOTS = 18
+    """A store's ledger records its applied slot, which ties the rows to the state of the same checkpoint."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

@@ -11,7 +11,7 @@ from ostraka_server.replica.disk.store.checksums import Total, record_crc
 from ostraka_server.replica.disk.store.errors import ignoring_full_disk, translating_errors
 from ostraka_server.replica.disk.store.factory import ConnectionFactory
 from ostraka_server.replica.disk.store.history_sizes import HistorySizes, parts_of_blocks
-from ostraka_server.replica.disk.store.schema import read_state, set_format, write_state
+from ostraka_server.replica.disk.store.schema import ledger_slot, read_state, set_format, write_state
 from ostraka_server.replica.disk.store.statements import checked_total, insert, parts, placeholders
 from ostraka_server.replica.disk.store.transactions import Transactions
 
@@ -54,6 +54,7 @@ class Flushes:
                 record_total = _write_records(writer, delta.records, totals.record, self._name)
                 write_state(writer, delta.state, totals._replace(past=past_total, record=record_total))
                 set_format(writer, delta.state.level, ledger)
+                ledger.applied_slot = ledger_slot(delta.state.applied_slot, delta.state.level)
         self._history.add([*parts_of_blocks(retired.versions), *retired.parts])
         return slot
 

@@ -195,6 +195,8 @@ class Ledger:
     """The id at which the sweep in progress continues, or None if there is no sweep."""
     sweeps_compacted: bool = False
     """Whether that sweep also removes compacted values, and not only those of another shard."""
+    applied_slot: int | None = None
+    """The slot of the last flush. Below `Level.LEDGER_SLOTS` it is None, and is left out of the array."""
 
 
 def read_ledger(connection: sqlite3.Connection, store_name: str) -> Ledger | None:
@@ -209,5 +211,6 @@ def read_ledger(connection: sqlite3.Connection, store_name: str) -> Ledger | Non
 
 def write_ledger(connection: sqlite3.Connection, ledger: Ledger) -> None:
     """Save a store's ledger inside the current transaction. Raises sqlite3.Error."""
-    fields = json.dumps(astuple(ledger)).encode()
+    values = astuple(ledger)
+    fields = json.dumps(values[:-1] if ledger.applied_slot is None else values).encode()
     connection.execute("INSERT OR REPLACE INTO ledger VALUES (0, ?, ?)", (crc32(fields), fields))

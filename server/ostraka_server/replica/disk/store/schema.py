@@ -200,6 +200,11 @@ def set_format(connection: sqlite3.Connection, level: int, ledger: layout.Ledger
         _change_meta(connection, format=new_format)
 
 
+def ledger_slot(applied_slot: int, level: int) -> int | None:
+    """Return the `Ledger.applied_slot` of a store that has this slot and this level."""
+    return applied_slot if level >= Level.LEDGER_SLOTS else None
+
+
 def add_indexed_layout(connection: sqlite3.Connection) -> None:
     """Create the empty tables of the indexed layout inside the current transaction. Raises sqlite3.Error."""
     for table in layout.TABLES:

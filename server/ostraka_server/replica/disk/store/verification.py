@@ -21,7 +21,7 @@ from ostraka_server.replica.disk.store.checksums import (
 from ostraka_server.replica.disk.store.errors import DamagedStore, translating_errors
 from ostraka_server.replica.disk.store.layout import HELD_WEIGHT, Ledger, read_ledger
 from ostraka_server.replica.disk.store.row_scans import RowScanner
-from ostraka_server.replica.disk.store.schema import Totals, read_applied_slot, read_state
+from ostraka_server.replica.disk.store.schema import Totals, ledger_slot, level_of, read_applied_slot, read_state
 from ostraka_server.replica.disk.store.statements import prefix_end, reading, select_integer
 
 type Progress = Generator[float]
@@ -71,6 +71,7 @@ def verify_in_steps(
             if Checks.COMMON_TABLES not in checks:  # Only an open store is scrubbed, and it has been converted.
                 raise DamagedStore(store_name, "the ledger is missing")
             return
+        _verify_same_checkpoint(connection, ledger, store_name)
         if Checks.INDEX_TOTALS in checks:
             _verify_index_totals(connection, ledger, store_name)
 
@@ -119,6 +120,12 @@ def verify_records(
     _, expected = read_state(connection, store_name)
     if total != expected.record:
         raise DamagedStore(store_name, "the table record has missing, extra or outdated rows")
+
+
+def _verify_same_checkpoint(connection: sqlite3.Connection, ledger: Ledger, store_name: str) -> None:
+    """Raise DamagedStore if the state and the ledger are each intact, but were written by different flushes."""
+    if ledger.applied_slot != ledger_slot(read_applied_slot(connection, store_name), level_of(connection)):
+        raise DamagedStore(store_name, "the rows and the state are from different checkpoints")
 
 
 def _verify_index_totals(connection: sqlite3.Connection, ledger: Ledger, store_name: str) -> None:

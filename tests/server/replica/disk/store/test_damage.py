@@ -6,12 +6,14 @@ import sqlite3
 import subprocess
 import sys
 from collections import Counter
+from contextlib import suppress
+from itertools import batched, product
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from ostraka_server.base.levels import HIGHEST
+from ostraka_server.base.levels import HIGHEST, MINIMUM
 from ostraka_server.base.values import Delta, MachineState, Row
 from ostraka_server.replica.disk.store import (
     DamagedStore,
@@ -297,6 +299,26 @@ def test_no_flipped_byte_of_a_wal_mixes_two_checkpoints(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
+@pytest.mark.parametrize("level_before", [HIGHEST, MINIMUM])
+def test_no_mixture_of_the_pages_of_two_checkpoints_passes(level_before: int) -> None:
+    factory = MemoryFactory()
+    store = Store.open(factory, OWNER)
+    images, written = [], []
+    for slot, level in (1, level_before), (2, HIGHEST):
+        row = Row(b"key %d" % slot, b"value", slot, slot, 1)
+        store.write(Delta({row.key: row}, (), {b"record": row.key}, MachineState(slot, slot, b"digest", level)))
+        images.append(factory.serialize())
+        written.append(contents(store))
+
+    versions_of_pages = zip(*(batched(image, factory.page_bytes, strict=True) for image in images), strict=True)
+    choices = [{bytes(page) for page in versions} for versions in versions_of_pages]
+    passed = []
+    for pages in product(*choices):
+        with suppress(DamagedStore):
+            passed.append(contents(opened(b"".join(pages))))
+    assert all(each in written for each in passed) and all(each in passed for each in written)
+
+
 def test_the_snapshot_of_a_damaged_store_fails_its_verification(tmp_path: Path) -> None:
     factory = FileFactory(tmp_path / "s.db")
     store = Store.open(factory, OWNER)

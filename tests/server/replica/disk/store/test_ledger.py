@@ -2,6 +2,7 @@
 
 import sqlite3
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
@@ -45,6 +46,13 @@ def test_the_ledger_is_written_as_release_0_4_reads_it(connection):
 def test_the_ledger_is_read_as_release_0_4_wrote_it(connection):
     connection.execute("INSERT INTO ledger VALUES (0, ?, ?)", STORED)
     assert layout.read_ledger(connection, "store") == LEDGER
+
+
+def test_the_applied_slot_is_the_last_field(connection):
+    ledger = replace(LEDGER, applied_slot=11)
+    layout.write_ledger(connection, ledger)
+    assert connection.execute("SELECT fields FROM ledger").fetchall() == [(STORED[1].replace(b"]", b", 11]"),)]
+    assert layout.read_ledger(connection, "store") == ledger
 
 
 @pytest.mark.parametrize(
