@@ -1280,7 +1280,8 @@ class ClientMethods(Wrapper[aio.Client]):
             timeout: The time limit in seconds.
 
         Raises:
-            ChangeRejected: Some of the nodes belong to a cluster or have found one, or `admin_token` is needed.
+            ChangeRejected: Some of the nodes belong to a cluster or have found one, a restore is unfinished, or
+                `admin_token` is needed.
             Retryable: A node in `members` or `join` does not respond.
         """
         return self._call(lambda inner: inner.init_cluster(access=access, admin_token=admin_token, timeout=timeout))
