@@ -45,6 +45,7 @@ def notice_of(hosted: HostedGroup, split_revision: int, move_waits_for: str, lea
         log_needed_from=hosted.sink.log_hold.needed_from,
         snapshot_source=hosted.sink.source or 0,
         supports_copies=hosted.supports_copies,
+        truncated_through=group.applier.base if is_serving else 0,
     )
     if not group.needs_snapshot:
         notice.start, notice.end = machine.key_range.range

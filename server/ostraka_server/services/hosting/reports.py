@@ -82,7 +82,8 @@ class GroupReports:
         leaders = (replica for replica in with_store if notices[replica].serving)
         leader = max(leaders, key=lambda replica: notices[replica].round, default=None)
         follower = None if leader is None else self._relieving_follower(group, leader, with_store)
-        return Sources(leader, with_store, follower, diverged, store_bytes)
+        truncated_through = 0 if leader is None else notices[leader].truncated_through
+        return Sources(leader, with_store, follower, diverged, store_bytes, truncated_through)
 
     def notices(self, group: int) -> dict[ReplicaId, Notice]:
         """Return the notice of each other replica of a group."""

@@ -370,6 +370,8 @@ class SnapshotSink:
             return
         elif message.size == 0:
             self._on_empty_offer(sender)
+        elif max(message.slot, self._group.synced_through) < self._sources().truncated_through:
+            await self._on_outdated_offer(sender)
         else:
             await self._on_offer(sender, message)
 
@@ -397,6 +399,12 @@ class SnapshotSink:
         sends_notices = sender in self._sources().with_store
         if sends_notices and self.source in (None, sender) and not self._choice.is_skipped(sender):
             self._use_as_source(sender)
+
+    async def _on_outdated_offer(self, sender: ReplicaId) -> None:
+        """Turn to another replica, because neither the leader's log nor this replica's continues the offered state."""
+        self._choice.skip(sender)
+        if self._transfer is not None and self._transfer.sender == sender:
+            await self._discard()
 
     async def _on_offer(self, sender: ReplicaId, offer: OfferSnapshot) -> None:
         """Start a transfer, probe a stalled one, or continue it with another sender."""

@@ -4,6 +4,7 @@ Rule 1. The first replica that responds becomes the source, and stays the source
 Rule 2. A source is left if it has diverged, is silent, or has delayed the copy for longer than the store's size allows.
 Rule 3. That allowance doubles with each source that exceeds it, so that a copy ends even if all sources are slow.
 Rule 4. Only the time in which the receiver waits counts. A receiver that is slow or paused does not leave its source.
+Rule 5. A source is skipped if its snapshot is followed by entries that neither the receiver nor the leader has.
 """
 
 from collections.abc import Collection, Sequence
@@ -36,6 +37,8 @@ class Sources(NamedTuple):
     diverged: Collection[ReplicaId] = ()
     store_bytes: int = 0
     """The size of the largest store."""
+    truncated_through: int = 0
+    """The slot through which the leader has truncated its log."""
 
 
 class SourceChoice:
@@ -98,8 +101,14 @@ class SourceChoice:
         return chosen
 
     def is_skipped(self, replica: ReplicaId) -> bool:
-        """Return whether a replica has been too slow, and others are being tried."""
+        """Return whether a replica has failed as a source, and others are being tried."""
         return replica in self._skipped
+
+    def skip(self, replica: ReplicaId) -> None:
+        """Stop asking a replica until all others have failed too."""
+        self._skipped.add(replica)
+        if self.source in (None, replica):
+            self.leave()
 
     def on_response(self, sender: ReplicaId, received_bytes: int = 0) -> None:
         """Make the sender of a response the source, or record that the source is alive."""
@@ -131,14 +140,12 @@ class SourceChoice:
         timeout_s = SILENCE_S if candidate == reported.follower else FIRST_RESPONSE_S
         if self._asked_s[candidate] >= timeout_s:
             del self._asked_s[candidate]
-            self._skipped.add(candidate)
-            self.leave()
+            self.skip(candidate)
 
     def _leave_if_failed(self, source: ReplicaId, reported: Sources) -> None:
         if self._delays_s[source] > self.allowed_delay_s:
             del self._delays_s[source]
             self._backoff *= 2
-            self._skipped.add(source)
-            self.leave()
+            self.skip(source)
         elif self._silent_s >= SILENCE_S or source in reported.diverged:
             self.leave()

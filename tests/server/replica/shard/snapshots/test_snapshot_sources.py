@@ -152,11 +152,7 @@ def test_one_snapshot_is_enough_although_the_leader_changes(begin, phase):
 
 @pytest.mark.parametrize("phase", PHASES)
 @pytest.mark.parametrize("role", ["leader", "source", "receiver"])
-def test_a_copy_survives_a_crash_of_the_leader_and_is_repeated_after_other_crashes(role, phase, request):
-    if (role, phase) == ("receiver", "verification"):
-        known_defect = "the restarted receiver installs the first snapshot, and then needs a second one"
-        request.applymarker(pytest.mark.xfail(reason=known_defect, raises=AssertionError))
-
+def test_a_copy_survives_a_crash_of_the_leader_and_is_repeated_after_other_crashes(role, phase):
     async def scenario(cluster, client):
         delay(cluster, phase, 7.0)
         async with writing(cluster):
@@ -172,6 +168,22 @@ def test_a_copy_survives_a_crash_of_the_leader_and_is_repeated_after_other_crash
             assert hosted(receiver).sink.installed == 1
             if role == "leader":
                 assert taken(cluster) == hosted(source).source.taken == 1
+
+    run(scenario, size=4)
+
+
+def test_a_snapshot_that_is_older_than_the_leaders_log_is_not_installed():
+    async def scenario(cluster, client):
+        leader = cluster.must_lead
+        delay(cluster, "verification", 9.0, cluster.followers)
+        async with writing(cluster):
+            receiver = await move(cluster, client)
+            slot = hosted(await until_copying(cluster)).group.machine.applied_slot
+            leader_without_room(cluster)
+            await cluster.until(lambda: hosted(leader).group.applier.base > slot, 5.0)
+
+            await until_current(cluster, receiver, 12.0)
+            assert (hosted(leader).source.taken, hosted(receiver).sink.installed) == (1, 1)
 
     run(scenario, size=4)
 
