@@ -27,6 +27,10 @@ PHASE_STARTED = pytest.StashKey[int]()
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# Many tests use grpcio as a client. It logs expected failures to standard error, and its fork handlers can hang.
+os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+
 # A node fills its first log segment when it starts. At the default of 64 MiB, that takes about 20 % of a start.
 member.segment_bytes = 9 * 2**20
 

@@ -25,7 +25,6 @@ def main() -> None:
         needed = FOR_NODES if sys.argv[1:2] in (["serve"], ["dev"]) else FOR_CLIENTS
         print(f"Error: {missing(needed)}", file=sys.stderr)
         sys.exit(Exit.NOT_INSTALLED)
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # Our own errors explain failed handshakes.
     exit_on_sigterm()
     _postpone_first_collection()
 

@@ -5,7 +5,6 @@ from http import HTTPStatus
 from random import Random
 from typing import Any, NoReturn, cast
 
-import grpc
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1.health_pb2 import HealthCheckRequest
@@ -13,11 +12,13 @@ from grpc_reflection.v1alpha import reflection_pb2
 
 from ostraka._transport import frames_pb2 as frames
 from ostraka._util.clock import BootClock, next_turn
+from ostraka.errors import Status
 from ostraka.v1 import cluster_pb2, kv_pb2, session_pb2
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
 from ostraka.v1.load_pb2 import LoadReportRequest
 from ostraka.v1.top_pb2 import TopRequest
+from ostraka_server.api.grpc.context import END
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.grpc.orca import INTERVAL_MAX_S, LoadService
 from ostraka_server.api.grpc.reflection import parse_request
@@ -61,7 +62,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     return [
         Decoder("command", ("gateway.gateway:Gateway._parse",), _command, commands, shape=Command, share=20),
         Decoder(
-            "frame of calls", ("api.v1.exchange_service:ExchangeService.handler",), _frame,
+            "frame of calls", ("api.v1.exchange_service:ExchangeService.handlers",), _frame,
             traffic.samples("calls"), shape=ExchangeRequest,
         ),
         Decoder("rejected command", ("activity.observer:Observer.reject",), _rejected, commands, shape=Command),
@@ -72,11 +73,11 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             shape=reflection_pb2.ServerReflectionRequest, share=2,
         ),
         Decoder(
-            "health request", ("api.grpc.health:Health.handler",), HealthCheckRequest.FromString,
+            "health request", ("api.grpc.health:Health.handlers",), HealthCheckRequest.FromString,
             [HealthCheckRequest(service="shard-1").SerializeToString()], (DecodeError,), HealthCheckRequest, share=1,
         ),
         Decoder(
-            "request for load reports", ("api.grpc.orca:LoadService.handler",), _load_stream,
+            "request for load reports", ("api.grpc.orca:LoadService.handlers",), _load_stream,
             [LoadReportRequest().SerializeToString()], shape=LoadReportRequest, share=2,
         ),
         Decoder(
@@ -99,7 +100,7 @@ def _unary(kind: type[Message]) -> Decoder:
     def decode(data: bytes) -> None:
         assert isinstance(parse(data), kind | Malformed)
 
-    sites = ("api.v1.services:add_admin_services",)
+    sites = ("api.grpc.handlers:handlers_of", "api.v1.services:admin_handlers")
     return Decoder(kind.DESCRIPTOR.full_name, sites, decode, [kind().SerializeToString()], shape=kind, share=1)
 
 
@@ -164,7 +165,7 @@ class _Stream:
     """The part of `grpc.aio.ServicerContext` that the Exchange service uses. The client sends one frame."""
 
     def __init__(self, frame: Any) -> None:
-        self._frames = [grpc.aio.EOF, frame]
+        self._frames = [END, frame]
         self.replies: list[int] = []
         self.aborted = False
         self.written = 0
@@ -181,7 +182,7 @@ class _Stream:
             return
         self.replies += [reply.id for reply in ExchangeResponse.FromString(response.SerializeToString()).replies]
 
-    async def abort(self, code: grpc.StatusCode, message: str, metadata: object) -> NoReturn:
+    async def abort(self, code: Status, message: str, metadata: object) -> NoReturn:
         self.aborted = True
         raise _Aborted
 

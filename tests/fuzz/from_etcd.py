@@ -7,19 +7,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import contextmanager, suppress
 from functools import partial
 from random import Random
-from types import SimpleNamespace
 from typing import Any, NoReturn
 from unittest.mock import Mock
 
-import grpc
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from ostraka._transport import TransportError
 from ostraka._util.clock import time_limit
+from ostraka.errors import Status
 from ostraka_server.api.admin.dispatcher import Dispatcher
 from ostraka_server.api.etcd.errors import EtcdError
-from ostraka_server.api.etcd.grpc_port import services_of
+from ostraka_server.api.etcd.grpc_port import etcd_handlers
 from ostraka_server.api.etcd.http.decoding import InvalidJson, Splitter, decode
 from ostraka_server.api.etcd.http.encoding import encode
 from ostraka_server.api.etcd.keyspace import EtcdRpc
@@ -216,16 +215,15 @@ class _Context:
     async def write(self, response: Message) -> None:
         assert decode(_json(response), type(response)) == response
 
-    async def abort(self, code: grpc.StatusCode, message: str) -> NoReturn:
-        assert message and code not in (grpc.StatusCode.OK, grpc.StatusCode.INTERNAL)
-        raise EtcdError(code.value[0], message)
+    async def abort(self, code: Status, message: str) -> NoReturn:
+        assert message and code not in (Status.OK, Status.INTERNAL)
+        raise EtcdError(code.value, message)
 
 
 async def _call(method: Method, node: JsonNode, clock: VirtualClock, data: bytes) -> None:
     """Make one call through the gRPC port's handler. A stream gets the request twice."""
-    details: Any = SimpleNamespace(method=method.path)
-    handler: Any = next(filter(None, (service.service(details) for service in services_of(node.api))))
-    parsed, context = lenient(handler.request_deserializer)(data), _Context()
+    handler = etcd_handlers(node.api)[method.path]
+    parsed, context = lenient(handler.parse)(data), _Context()
 
     async def twice() -> AsyncIterator[Any]:
         yield parsed
@@ -234,13 +232,13 @@ async def _call(method: Method, node: JsonNode, clock: VirtualClock, data: bytes
     with suppress(EtcdError, TimeoutError), acting_as(node.caller(None)):
         async with time_limit(clock, WAIT_S):
             if method.streams_requests:
-                await handler.stream_stream(twice(), context)
+                await handler.run(twice(), context)
             elif isinstance(parsed, Malformed):
                 pass  # The interceptor rejects it.
             elif method.streams_responses:
-                await handler.unary_stream(parsed, context)
+                await handler.run(parsed, context)
             else:
-                await context.write(await handler.unary_unary(parsed, context))
+                await context.write(await handler.run(parsed, context))
     for callback in context.when_done:
         callback(context)
 

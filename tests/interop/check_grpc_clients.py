@@ -13,8 +13,8 @@ from subprocess import PIPE
 from typing import Literal, NamedTuple
 
 import pytest
-from grpc import StatusCode
 
+from ostraka.errors import Status
 from ostraka.testing._devcluster.ports import find_free
 from ostraka_server.api.grpc.context import status_code
 from tests import certificates
@@ -40,7 +40,7 @@ class Call(NamedTuple):
 
 class Result(NamedTuple):
     responses: Sequence[str] = ()
-    code: StatusCode = StatusCode.OK
+    code: Status = Status.OK
     message: str | None = None
     """None stands for any text."""
     trailers: Mapping[str, str] = {}
@@ -53,7 +53,7 @@ LARGE, HUGE, *PARTS = (Random(size).randbytes(size).hex() for size in (150_000, 
 NEVER_MS = 3_600_000
 METADATA = {"echo-text": "a value, with spaces", "echo-bytes-bin": "00fffe2c"}
 SPECIAL = " \ta message\r\nwith 100%, %41, é, € and \U0001f3fa\n "
-FAILED, CANCELLED = StatusCode.FAILED_PRECONDITION, StatusCode.CANCELLED
+FAILED, CANCELLED = Status.FAILED_PRECONDITION, Status.CANCELLED
 
 CASES = {
     "empty unary": (Call(ECHO), Result([""])),
@@ -70,15 +70,15 @@ CASES = {
     "status of a unary call": (Call(FAIL, ["why"]), Result([], FAILED, "why")),
     "status of a stream": (Call(CHAT, ["first", "!why"], "ping-pong"), Result(["first"], FAILED, "why")),
     "special status message": (Call(FAIL, [SPECIAL]), Result([], FAILED, SPECIAL)),
-    "unimplemented method": (Call("/interop.Test/Missing"), Result([], StatusCode.UNIMPLEMENTED)),
-    "unimplemented service": (Call("/interop.Missing/Echo"), Result([], StatusCode.UNIMPLEMENTED)),
-    "request above the limit": (Call(ECHO, [2 * HUGE]), Result([], StatusCode.RESOURCE_EXHAUSTED)),
+    "unimplemented method": (Call("/interop.Test/Missing"), Result([], Status.UNIMPLEMENTED)),
+    "unimplemented service": (Call("/interop.Missing/Echo"), Result([], Status.UNIMPLEMENTED)),
+    "request above the limit": (Call(ECHO, [2 * HUGE]), Result([], Status.RESOURCE_EXHAUSTED)),
     "cancel after begin": (Call(JOIN, [], "cancel", timeout_ms=NEVER_MS), Result([], CANCELLED)),
     "cancel after the first response": (
         Call(CHAT, ["first"], "cancel", timeout_ms=NEVER_MS),
         Result(["first"], CANCELLED),
     ),
-    "timeout on a sleeping server": (Call(SLEEP, timeout_ms=200), Result([], StatusCode.DEADLINE_EXCEEDED)),
+    "timeout on a sleeping server": (Call(SLEEP, timeout_ms=200), Result([], Status.DEADLINE_EXCEEDED)),
     "no handler is left running": (Call(IDLE), Result([""])),
     "concurrent large unary": (Call(ECHO, [LARGE], workers=50), Result([LARGE])),
     "soak": (Call(ECHO, ["again"], workers=4, rounds=250), Result(["again"])),
@@ -152,7 +152,7 @@ def test_the_client_passes_every_case(
 def test_goaway_during_traffic_fails_no_call(served: Service, programs: Programs, client: str, route: Route) -> None:
     make = start(programs, client, route(programs, served.aging_address, served.certificates), served.certificates)
     results = make(Call(PEER, workers=8, rounds=3 * service.AGE_MS // service.PEER_DELAY_MS))
-    assert [each for each in results if each.code is not StatusCode.OK] == []
+    assert [each for each in results if each.code is not Status.OK] == []
     assert len({each.responses[0] for each in results}) > 1, "the calls did not move to another connection"
 
 

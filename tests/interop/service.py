@@ -9,9 +9,10 @@ import asyncio
 import sys
 from pathlib import Path
 
-import grpc
 import uvloop
 
+from ostraka.errors import Status
+from ostraka_server.api.grpc.handlers import Handler, in_service
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.policy import native_policy
 from ostraka_server.api.grpc.server import listen, new_server
@@ -30,7 +31,7 @@ async def echo(request, context):
 
 
 async def fail(request, context):
-    await context.abort(grpc.StatusCode.FAILED_PRECONDITION, request.decode())
+    await context.abort(Status.FAILED_PRECONDITION, request.decode())
 
 
 async def peer(request, context):
@@ -67,14 +68,12 @@ async def chat(requests, context):
         yield request
 
 
-def add(server):
-    methods = {
-        each.__name__.title(): grpc.unary_unary_rpc_method_handler(each) for each in (echo, fail, peer, sleep, idle)
-    }
-    methods["Join"] = grpc.stream_unary_rpc_method_handler(join)
-    methods["Split"] = grpc.unary_stream_rpc_method_handler(split)
-    methods["Chat"] = grpc.stream_stream_rpc_method_handler(chat)
-    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("interop.Test", methods)])
+def handlers():
+    methods = {each.__name__.title(): Handler(each) for each in (echo, fail, peer, sleep, idle)}
+    methods["Join"] = Handler(join, streams_requests=True)
+    methods["Split"] = Handler(split, streams_responses=True)
+    methods["Chat"] = Handler(chat, streams_requests=True, streams_responses=True)
+    return in_service("interop.Test", methods)
 
 
 async def serve(address, aging_address, directory=None):
@@ -84,7 +83,7 @@ async def serve(address, aging_address, directory=None):
         certificates = Certificates(Tls(**{setting: Path(directory, name) for setting, name in files.items()}))
     for each, age_ms in (aging_address, AGE_MS), (address, None):
         policy = native_policy(limits)._replace(age_ms=age_ms)
-        servers.append(new_server(limits, add, STATS, policy=policy, certificates=certificates))
+        servers.append(new_server(limits, handlers(), STATS, policy=policy, certificates=certificates))
         listen(servers[-1], Address.parse(each), certificates=certificates)
         await servers[-1].start()
     await asyncio.Event().wait()

@@ -32,3 +32,10 @@ def loaded_by(module: str) -> set[str]:
 )
 def test_importing_loads_no_more_than_is_needed(module: str, absent: set[str]) -> None:
     assert loaded_by(module) & absent == set()
+
+
+@pytest.mark.deep
+def test_a_node_imports_no_large_library_that_it_may_not_need() -> None:
+    program = "import sys, ostraka_server.__main__, ostraka_server.node.etcd_ports; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+    assert {"grpc", "cryptography", "click", "rich"}.isdisjoint(loaded)

@@ -13,13 +13,14 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from types import SimpleNamespace
 from typing import Any
 
-import grpc
-
 from ostraka._util.clock import Clock
+from ostraka.errors import Status
 from ostraka_server.api.capacity import LongRpcs
 from ostraka_server.api.grpc.builtin.connection import GrpcConnection
 from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.server import BuiltinServer
+from ostraka_server.api.grpc.context import END
+from ostraka_server.api.grpc.handlers import Handler, Handlers, in_service
 from ostraka_server.api.grpc.interceptor import NATIVE, Interceptor, RpcStats
 from ostraka_server.api.grpc.policy import native_policy
 from ostraka_server.base.config import Limits
@@ -50,14 +51,14 @@ class Service:
         self.metadata: Counter[object] = Counter()
         """The metadata of all RPCs whose handlers have started."""
 
-    def add_to(self, server: Any) -> None:
+    def handlers(self) -> Handlers:
         handlers = {
-            "Unary": grpc.unary_unary_rpc_method_handler(self._unary),
-            "Upload": grpc.stream_unary_rpc_method_handler(self._upload),
-            "Download": grpc.unary_stream_rpc_method_handler(self._download),
-            "Chat": grpc.stream_stream_rpc_method_handler(self._chat),
+            "Unary": Handler(self._unary),
+            "Upload": Handler(self._upload, streams_requests=True),
+            "Download": Handler(self._download, streams_responses=True),
+            "Chat": Handler(self._chat, streams_requests=True, streams_responses=True),
         }
-        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("t.T", handlers)])
+        return in_service("t.T", handlers)
 
     async def _respond(self, request: bytes, context: Any) -> bytes:
         self.requests += 1
@@ -71,7 +72,7 @@ class Service:
                     self.sleeping -= 1
             case b"a":
                 message = request[1:5000].decode("latin-1")
-                await context.abort(grpc.StatusCode.ABORTED, message, [("x-bin", request[:20_000])])
+                await context.abort(Status.ABORTED, message, [("x-bin", request[:20_000])])
             case b"k" | b"w":
                 size_kib = int.from_bytes(request[1:2])
                 return bytes(size_kib << 10)
@@ -99,7 +100,7 @@ class Service:
     async def _chat(self, requests: object, context: Any) -> None:
         self._start(context)
         context.add_done_callback(lambda _: None)
-        while (request := await context.read()) is not grpc.aio.EOF:
+        while (request := await context.read()) is not END:
             await context.write(await self._respond(request, context))
 
 
@@ -203,7 +204,7 @@ class MemoryPort:
             long_rpcs=LongRpcs(limits),
             unsent=self.unsent,
         )
-        self._interceptor.register(self.service.add_to)
+        self._interceptor.register(self.service.handlers())
 
         # The event loop runs a timer up to a nanosecond early, which the production clock never does.
         punctual: Any = SimpleNamespace(now=clock.now, call_at=lambda when, call: clock.call_at(when + 2e-9, call))

@@ -10,8 +10,7 @@ from contextlib import aclosing
 from math import inf
 from typing import Any, Final
 
-import grpc
-
+from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.grpc.context import Context, Metered, size_of, status_code, trailers_of
 from ostraka_server.replica.calls.unsent import ResponseBacklog, UnsentResponses
@@ -67,7 +66,7 @@ class _MeteredStream(Metered):
     def report_delivery(self, callback: Callable[[bool], None]) -> None:
         callback(self.error is None)
 
-    def code(self) -> grpc.StatusCode | None:
+    def code(self) -> Status | None:
         return self._context.code() if self.error is None else status_code(self.error.code)
 
     async def write(self, message: Any) -> None:

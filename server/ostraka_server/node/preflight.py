@@ -9,7 +9,7 @@ read the log or the stores, and does not notice a port that is in use.
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from ostraka._transport.tls import CertificateError
 from ostraka._util import presence
@@ -18,7 +18,7 @@ from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc.server import check_address
 from ostraka_server.base.config import Config
-from ostraka_server.base.tls.certificates import Certificates
+from ostraka_server.base.tls.optional import certificates_of
 from ostraka_server.node import reachability
 from ostraka_server.node.endpoints import LISTEN_SETTINGS
 from ostraka_server.node.memory import usable_bytes
@@ -35,6 +35,9 @@ from ostraka_server.services.access.freshness import Stamp
 from ostraka_server.services.access.strangers import Admission
 from ostraka_server.services.status.forecasts import of_cas_and_clients, of_memory
 from ostraka_server.services.status.problems import of_certificate, of_split_settings
+
+if TYPE_CHECKING:
+    from ostraka_server.base.tls.certificates import Certificates
 
 type Check = Callable[[Config], Iterable[str]]
 """Yields its warnings, and raises its error."""
@@ -88,7 +91,7 @@ def _run(config: Config, further_checks: Iterable[Check]) -> Result:
     result = Result([], [])
     certificates = None
     try:
-        certificates = Certificates.of(config)
+        certificates = certificates_of(config)
     except CertificateError as error:
         result.errors.append(str(error))
 

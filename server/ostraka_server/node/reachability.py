@@ -6,12 +6,15 @@ It compares the advertised addresses with `members`, and performs the TLS handsh
 """
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from ostraka._transport.tls import NOT_YET_VALID, client_contexts
 from ostraka_server.base.config import ADVERTISED, Config
-from ostraka_server.base.tls.certificates import Certificates, names_in
-from ostraka_server.base.tls.faults import handshake, why_rejected
+from ostraka_server.base.tls.handshakes import handshake, why_rejected
+from ostraka_server.base.tls.identities import names_in
+
+if TYPE_CHECKING:
+    from ostraka_server.base.tls.certificates import Certificates
 
 
 class Obstacle(NamedTuple):

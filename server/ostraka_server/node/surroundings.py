@@ -3,16 +3,19 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random, SystemRandom
+from typing import TYPE_CHECKING
 
 from ostraka._transport import Transport
 from ostraka._transport.grpc import GrpcTransport
 from ostraka._util.clock import BootClock, Clock, SystemWallClock, WallClock, cpu_seconds
 from ostraka_server.base.config import Config
-from ostraka_server.base.tls.certificates import Certificates
 from ostraka_server.replica.disk.directory.storage import FileStorage, Storage
 from ostraka_server.replica.disk.files_in_use import FilesInUse
 from ostraka_server.routing.peers.sockets import Sockets, TcpSockets
 from ostraka_server.services.status.thread_waits import ThreadWaits, thread_waits
+
+if TYPE_CHECKING:
+    from ostraka_server.base.tls.certificates import Certificates
 
 
 @dataclass(frozen=True, slots=True)

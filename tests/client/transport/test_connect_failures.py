@@ -34,7 +34,7 @@ def test_an_ip_address_without_a_listener_does_not_hide_the_error_of_the_node(
     async def main():
         NameServer(monkeypatch, *[NODE, NOBODY][::order])
         files = config.Tls(ca=certs / "ca.crt", cert=certs / "n1.crt", key=certs / "n1.key")
-        clock, server = FrozenClock(), new_server(config.Limits(), lambda _: None)
+        clock, server = FrozenClock(), new_server(config.Limits(), {})
         port = listen(server, config.Address(NODE, 0), certificates=Certificates(files) if node_has_tls else None).port
         await server.start()
         transport = GrpcTransport(clock, Tls(certs / "ca.crt") if client_has_tls else None)

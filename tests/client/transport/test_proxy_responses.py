@@ -197,7 +197,7 @@ def test_refused_connections_back_off_briefly(monkeypatch):
 @asynccontextmanager
 async def tls_node(certs, host, **settings):
     files = config.Tls(ca=certs / "ca.crt", cert=certs / "n1.crt", key=certs / "n1.key", **settings)
-    server = new_server(config.Limits(), lambda _: None)
+    server = new_server(config.Limits(), {})
     port = listen(server, config.Address(host, 0), certificates=Certificates(files)).port
     await server.start()
     yield f"{host}:{port}"

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
-import grpc
 import pytest
 
 from ostraka._transport import TransportError, connector
@@ -15,6 +14,7 @@ from ostraka._util.clock import BootClock
 from ostraka.errors import Status
 from ostraka_server.api.grpc import policy
 from ostraka_server.api.grpc import server as server_module
+from ostraka_server.api.grpc.handlers import Handler, in_service
 from ostraka_server.base.config import Address, Limits
 from tests.client.transport.servers import answered, started
 
@@ -131,9 +131,8 @@ def test_a_node_ends_the_stream_of_a_hung_client(monkeypatch: pytest.MonkeyPatch
             finally:
                 ended.set()
 
-        methods = {"Exchange": grpc.stream_stream_rpc_method_handler(exchange)}
-        handlers = (grpc.method_handlers_generic_handler("ostraka.v1.Exchange", methods),)
-        server = server_module.new_server(Limits(), lambda server: server.add_generic_rpc_handlers(handlers))
+        methods = {"Exchange": Handler(exchange, streams_requests=True, streams_responses=True)}
+        server = server_module.new_server(Limits(), in_service("ostraka.v1.Exchange", methods))
         port = server.bind(Address("127.0.0.1", 0), None)
         await server.start()
         transport = GrpcTransport()

@@ -13,13 +13,6 @@ from tests.client.blocking.threads import printed
 from tests.rigs.transport.cluster import FakeCluster
 
 
-@pytest.mark.deep
-def test_only_the_server_disables_the_fork_handlers_of_grpcio(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
-    show = "print(os.environ.get('GRPC_ENABLE_FORK_SUPPORT'))"
-    assert printed(f"import os, ostraka._blocking.client; {show}; import ostraka_server; {show}") == ["None", "0"]
-
-
 def test_eventlet_is_rejected_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     async def get() -> None:
         await aio.Client("a1:1", _transport=FakeCluster()).get("k")

@@ -244,7 +244,7 @@ def test_a_short_suspension_keeps_the_lock(cluster: Cluster) -> None:
     "script",
     [
         "{} env | grep -v -e ^OSTRAKA_LOCK_ -e ^OSTRAKA_FENCES= -e ^_= | sort",
-        "GRPC_VERBOSITY=NONE LC_CTYPE=C {} env | grep -e ^GRPC -e ^LC_ | sort",
+        "LC_CTYPE=C {} env | grep ^LC_ | sort",
         "{} ls /proc/self/fd 7</dev/null <&-",
         "env --ignore-signal=HUP,CHLD,INT --block-signal=USR2 {} grep -E '^Sig(Blk|Ign)' /proc/self/status",
         "echo 'echo ran $1' > job; chmod +x job; {} ./job once",

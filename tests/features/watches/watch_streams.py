@@ -2,15 +2,14 @@
 
 import asyncio
 
-import grpc
-
+from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Position
 from ostraka.v1.watch_pb2 import Event, WatchRequest, WatchResponse
 from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.streams import Aborted
 
-Code = grpc.StatusCode
+Code = Status
 ALL = {"key": b"\0", "range_end": b"\0"}
 
 

@@ -5,8 +5,6 @@ from collections.abc import Iterable
 from functools import partial
 from random import Random
 
-import grpc
-
 from ostraka._transport import DETAIL_KEY, TransportError
 from ostraka._util.clock import Clock
 from ostraka.aio import Client
@@ -35,9 +33,9 @@ class _Context:
     def time_remaining(self) -> float:
         return self._timeout
 
-    async def abort(self, code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]]) -> None:
+    async def abort(self, code: Status, message: str, metadata: Iterable[tuple[str, bytes]]) -> None:
         detail = ErrorDetail.FromString(dict(metadata)[DETAIL_KEY])
-        raise TransportError(Error(code=code.value[0], message=message, detail=detail))
+        raise TransportError(Error(code=code.value, message=message, detail=detail))
 
 
 class _HostedQueues:

@@ -11,6 +11,7 @@ from grpc import StatusCode
 from ostraka_server.api.capacity import SPARE_CONNECTIONS, ConnectionQuota
 from ostraka_server.api.grpc.builtin import connection as connection_module
 from ostraka_server.api.grpc.builtin import server as server_module
+from ostraka_server.api.grpc.handlers import Handler
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.base.config import Address, Limits
@@ -19,16 +20,15 @@ PUT, STATUS, ACQUIRE = "/ostraka.v1.KV/Put", "/ostraka.v1.Cluster/Status", "/ost
 WATCH, KEEP_ALIVE = "/ostraka.v1.Watch/Watch", "/ostraka.v1.Lease/KeepAlive"
 
 
-class Services(grpc.GenericRpcHandler):
+class Services:
     """A stream sends one response and stays open. A unary RPC responds, unless its request is `wait`."""
 
     def __init__(self):
         self.waiting = asyncio.Semaphore(0)
 
-    def service(self, details):
-        if details.method in (WATCH, KEEP_ALIVE):
-            return grpc.unary_stream_rpc_method_handler(self._stream)
-        return grpc.unary_unary_rpc_method_handler(self._unary) if details.method in (PUT, STATUS, ACQUIRE) else None
+    def handlers(self):
+        streams = dict.fromkeys((WATCH, KEEP_ALIVE), Handler(self._stream, streams_responses=True))
+        return streams | dict.fromkeys((PUT, STATUS, ACQUIRE), Handler(self._unary))
 
     async def _unary(self, request, context):
         if request == b"wait":
@@ -44,7 +44,7 @@ class Services(grpc.GenericRpcHandler):
 @asynccontextmanager
 async def port(limits, files=None):
     services, stats = Services(), RpcStats()
-    server = new_server(limits, lambda to: to.add_generic_rpc_handlers((services,)), stats, files=files)
+    server = new_server(limits, services.handlers(), stats, files=files)
     address = listen(server, Address("127.0.0.1", 0))
     await server.start()
     async with AsyncExitStack() as stack:

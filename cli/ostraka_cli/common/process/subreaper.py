@@ -35,8 +35,6 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _PIPE_BYTES = 1 << 16
 _WAIT_S_MAX = 60.0
-_ADDED_VARIABLES = {b"GRPC_VERBOSITY": b"NONE"}
-"""The environment variables that the `ostraka` command sets in its own process by default."""
 
 
 def is_available() -> bool:
@@ -56,16 +54,12 @@ def command_line(report: int, deadlines: int, mask: Collection[int], command: Se
 
 
 def original_environment() -> dict[str, str]:
-    """Return the environment that this process was started with, without the additions of Python and the SDK."""
+    """Return the environment that this process was started with, without the additions of Python."""
     try:
         with open("/proc/self/environ", "rb") as file:
             entries = [entry.partition(b"=") for entry in file.read().split(b"\0")]
-    except OSError:  # Without /proc, only the known additions can be removed.
-        return {
-            name: value
-            for name, value in os.environ.items()
-            if _ADDED_VARIABLES.get(os.fsencode(name)) != os.fsencode(value)
-        }
+    except OSError:  # Without /proc, the additions are unknown.
+        return dict(os.environ)
     return {os.fsdecode(name): os.fsdecode(value) for name, equals, value in entries if name and equals}
 
 

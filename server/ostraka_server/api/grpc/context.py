@@ -2,32 +2,39 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NoReturn, Protocol
+from typing import Any, Final, NoReturn, Protocol
 
-import grpc
 from google.protobuf.message import Message
 
 from ostraka._transport import DETAIL_KEY
+from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.replica.calls.call import current_caller
 from ostraka_server.replica.calls.unsent import ResponseBacklog
 
 type Metadata = Iterable[tuple[str, str | bytes]]
 
+END: Final = object()
+"""What `Context.read` returns after the last request of a stream."""
+
+
+class RpcAborted(Exception):
+    """Raised by `Context.abort` to end the handler, after the status has been sent."""
+
 
 class Context(Protocol):
-    """The part of `grpc.aio.ServicerContext` that services may use. The engine implements only this part."""
+    """One RPC, as its handler sees it."""
 
     def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]: ...
     def peer(self) -> str: ...
     def auth_context(self) -> Mapping[str, Sequence[bytes]]: ...
     def time_remaining(self) -> float | None: ...
-    def code(self) -> grpc.StatusCode | None: ...
-    def set_code(self, code: grpc.StatusCode) -> None: ...
+    def code(self) -> Status | None: ...
+    def set_code(self, code: Status) -> None: ...
     def set_details(self, details: str) -> None: ...
     def set_trailing_metadata(self, trailing_metadata: Metadata) -> None: ...
     def add_done_callback(self, callback: Callable[[Any], object]) -> None: ...
-    async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn: ...
+    async def abort(self, code: Status, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn: ...
     async def read(self) -> Any: ...
     async def write(self, message: Any) -> None: ...
 
@@ -58,7 +65,7 @@ def size_of(response: object) -> int:
     return len(response) if isinstance(response, bytes) else 0
 
 
-_CODES: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.StatusCode}
+_CODES: dict[int, Status] = {code.value: code for code in Status}
 
 _GO_NAMES = {number: code.name.title().replace("_", "") for number, code in _CODES.items()}
 _GO_NAMES |= {0: "OK", 1: "Canceled"}
@@ -69,9 +76,9 @@ def code_name(code: int) -> str:
     return _GO_NAMES.get(code, "Unknown")
 
 
-def status_code(number: int) -> grpc.StatusCode:
+def status_code(number: int) -> Status:
     """Return the status code with this number, or UNKNOWN if there is none."""
-    return _CODES.get(number, grpc.StatusCode.UNKNOWN)
+    return _CODES.get(number, Status.UNKNOWN)
 
 
 async def abort(context: Context, error: Error) -> NoReturn:

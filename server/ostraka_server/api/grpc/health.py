@@ -12,12 +12,12 @@ stop receiving updates. It also needs every status to be pushed into it, whereas
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Any
 
-import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse
 
+from ostraka.errors import Status
 from ostraka_server.api.grpc.context import Context
+from ostraka_server.api.grpc.handlers import Handler, Handlers, in_service
 from ostraka_server.base.flow.budget import IterationBudget
 from ostraka_server.routing.gateway.routing import SYSTEM_GROUP, RoutingTable
 
@@ -82,28 +82,25 @@ class Health:
             return UNKNOWN
         return SERVING if serving and not self._is_retired else NOT_SERVING
 
-    def handler(self) -> grpc.GenericRpcHandler:
-        """Return the handler for Check, List and Watch. Other methods fail with UNIMPLEMENTED.
+    def handlers(self) -> Handlers:
+        """Return the handlers of Check, List and Watch. Other methods fail with UNIMPLEMENTED.
 
-        The generated `add_HealthServicer_to_server` is not used. It requires every method that the installed version
-        of grpcio-health-checking defines, and newer versions define more.
+        They are not derived from the service's descriptor, because a later grpcio-health-checking may define more.
         """
         codec = (HealthCheckRequest.FromString, HealthCheckResponse.SerializeToString)
-        methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
-            "Check": grpc.unary_unary_rpc_method_handler(self.Check, *codec),
-            "List": grpc.unary_unary_rpc_method_handler(
-                self.List, HealthListRequest.FromString, HealthListResponse.SerializeToString
-            ),
-            "Watch": grpc.unary_stream_rpc_method_handler(self.Watch, *codec),
+        methods = {
+            "Check": Handler(self.Check, *codec),
+            "List": Handler(self.List, HealthListRequest.FromString, HealthListResponse.SerializeToString),
+            "Watch": Handler(self.Watch, *codec, streams_responses=True),
         }
-        return grpc.method_handlers_generic_handler("grpc.health.v1.Health", methods)
+        return in_service("grpc.health.v1.Health", methods)
 
     async def Check(self, request: HealthCheckRequest, context: Context) -> HealthCheckResponse:
         status = self.status(request.service)
         if status == UNKNOWN:
             known = ", ".join(sorted((*self._names - {NODE}, *self._shard_has_leader)))
             await context.abort(
-                grpc.StatusCode.NOT_FOUND, f"unknown service {request.service[:80]!r}; the known services are: {known}"
+                Status.NOT_FOUND, f"unknown service {request.service[:80]!r}; the known services are: {known}"
             )
         return HealthCheckResponse(status=status)
 

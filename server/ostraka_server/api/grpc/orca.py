@@ -7,11 +7,10 @@ measurement.
 
 from typing import Protocol
 
-import grpc
-
 from ostraka._util.clock import Clock
 from ostraka.v1.load_pb2 import LoadReportRequest
 from ostraka_server.api.grpc.context import Context
+from ostraka_server.api.grpc.handlers import Handler, Handlers, in_service
 
 TRAILER = "endpoint-load-metrics-bin"
 TRAILERS_MAX = 50
@@ -78,11 +77,7 @@ class LoadService:
             await context.write(self._load.report())
             await self._clock.sleep(interval_s)
 
-    def handler(self) -> grpc.GenericRpcHandler:
-        """Return the handler that adds the load reporting service to a gRPC server."""
-        method = grpc.unary_stream_rpc_method_handler(
-            self.stream,
-            request_deserializer=LoadReportRequest.FromString,
-            response_serializer=bytes,
-        )
-        return grpc.method_handlers_generic_handler(SERVICE, {"StreamCoreMetrics": method})
+    def handlers(self) -> Handlers:
+        """Return the handlers of the load reporting service."""
+        method = Handler(self.stream, LoadReportRequest.FromString, bytes, streams_responses=True)
+        return in_service(SERVICE, {"StreamCoreMetrics": method})

@@ -30,8 +30,7 @@ from ostraka_server.base.config.parsers import is_loopback
 from ostraka_server.base.flow.budget import IterationBudget
 from ostraka_server.base.logging_setup import fields
 from ostraka_server.base.tls import listening
-from ostraka_server.base.tls.certificates import names_in
-from ostraka_server.base.tls.node_names import Check, chain_in
+from ostraka_server.base.tls.identities import Check, chain_in, names_in
 from ostraka_server.replica.calls.call import Caller, acting_as
 from ostraka_server.replica.calls.unsent import ResponseBacklog, UnsentResponses
 from ostraka_server.services.access.guard import Credentials

@@ -30,7 +30,7 @@ from ostraka_server.api.http2 import frames
 from ostraka_server.api.http2.protocol import Http2, Http2Stream
 from ostraka_server.base.config import Limits
 from ostraka_server.base.logging_setup import fields
-from ostraka_server.base.tls.node_names import Check
+from ostraka_server.base.tls.identities import Check
 from ostraka_server.replica.calls.unsent import ResponseBacklog, UnsentResponses, is_urgent
 
 _LENGTH_DIGITS_MAX: Final = 20

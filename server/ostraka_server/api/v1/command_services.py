@@ -18,11 +18,6 @@ from ostraka.v1 import reservation_pb2 as reservation
 from ostraka.v1 import session_pb2 as session
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
-from ostraka.v1.kv_pb2_grpc import KVServicer
-from ostraka.v1.lease_pb2_grpc import LeaseServicer
-from ostraka.v1.lock_pb2_grpc import LockServicer
-from ostraka.v1.reservation_pb2_grpc import ReservationsServicer
-from ostraka.v1.session_pb2_grpc import SessionServicer
 from ostraka_server.api.grpc.context import Context, abort, seconds_left
 from ostraka_server.replica.calls import errors
 from ostraka_server.replica.calls.call import current_caller
@@ -58,7 +53,7 @@ class _LeasingService(_CommandService):
         return await _reply_or_abort(context, await self._leases.execute(command, seconds_left(context)))
 
 
-class KvService(_LeasingService, KVServicer):
+class KvService(_LeasingService):
     """Implements `ostraka.v1.KV`, the gRPC service that reads and writes keys."""
 
     def __init__(self, gateway: Gateway, clock: Clock) -> None:
@@ -111,7 +106,7 @@ class KvService(_LeasingService, KVServicer):
         return (await self._execute(context, Command(compact=request))).compact
 
 
-class LeaseService(_LeasingService, LeaseServicer):
+class LeaseService(_LeasingService):
     """Implements `ostraka.v1.Lease`, the gRPC service that grants, renews and revokes leases."""
 
     def __init__(self, gateway: Gateway, clock: Clock, random: Random) -> None:
@@ -149,7 +144,7 @@ class LeaseService(_LeasingService, LeaseServicer):
         return (await self._execute(context, Command(leases=request))).leases
 
     # Both RPCs are the same command, which lists the leases unless its request names one.
-    List = Describe  # type: ignore[assignment]
+    List = Describe
 
     async def Put(self, request: kv.LeasedPutRequest, context: Context) -> kv.PutResponse:
         if request.ttl_ms:
@@ -157,7 +152,7 @@ class LeaseService(_LeasingService, LeaseServicer):
         return (await self._execute(context, Command(leased_put=request))).put
 
 
-class LockService(_LeasingService, LockServicer):
+class LockService(_LeasingService):
     """Implements `ostraka.v1.Lock`, the gRPC service for distributed locks."""
 
     def __init__(self, gateway: Gateway, clock: Clock, random: Random) -> None:
@@ -208,7 +203,7 @@ class LockService(_LeasingService, LockServicer):
         return lock.FencedResponse(**{kind: getattr(reply, kind)})
 
 
-class ReservationService(_CommandService, ReservationsServicer):
+class ReservationService(_CommandService):
     """Implements `ostraka.v1.Reservations`, the gRPC service with which transactions take turns at contended keys."""
 
     def __init__(self, gateway: Gateway, random: Random) -> None:
@@ -228,7 +223,7 @@ class ReservationService(_CommandService, ReservationsServicer):
         return (await self._execute(context, Command(release_reservation=request))).reservation
 
 
-class SessionService(_CommandService, SessionServicer):
+class SessionService(_CommandService):
     """Implements `ostraka.v1.Session`, the gRPC service for the client sessions that deduplicate retried writes."""
 
     async def Register(self, request: session.RegisterRequest, context: Context) -> session.RegisterResponse:

@@ -1,26 +1,18 @@
-"""Constructs the gRPC services of the `ostraka.v1` API and registers them with a gRPC server."""
+"""Constructs the gRPC services of the `ostraka.v1` API."""
 
-from collections import defaultdict
 from functools import partial
 from random import Random
 from typing import Any
 
-import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
 
 from ostraka._util.clock import Clock
 from ostraka.v1 import exchange_pb2, kv_pb2, lease_pb2, lock_pb2, queue_pb2, reservation_pb2, session_pb2, watch_pb2
-from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
-from ostraka.v1.lease_pb2_grpc import add_LeaseServicer_to_server
-from ostraka.v1.lock_pb2_grpc import add_LockServicer_to_server
-from ostraka.v1.queue_pb2_grpc import add_QueueServicer_to_server
-from ostraka.v1.reservation_pb2_grpc import add_ReservationsServicer_to_server
-from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
-from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
 from ostraka_server.api.admin.dispatcher import Dispatcher
 from ostraka_server.api.admin.methods import METHODS, Method
 from ostraka_server.api.grpc.context import Context, abort, seconds_left
+from ostraka_server.api.grpc.handlers import Handler, Handlers, handlers_of
 from ostraka_server.api.v1.command_services import (
     KvService,
     LeaseService,
@@ -69,30 +61,31 @@ class Services:
         self.exchange = ExchangeService(gateway, limits, clock, random, load)
         self._admin = admin
 
-    def add_to(self, server: grpc.aio.Server) -> None:
-        """Register every service with `server`."""
-        add_KVServicer_to_server(self.kv, server)
-        add_WatchServicer_to_server(self.watch, server)
-        add_LeaseServicer_to_server(self.lease, server)
-        add_LockServicer_to_server(self.lock, server)
-        add_QueueServicer_to_server(self.queue, server)
-        add_ReservationsServicer_to_server(self.reservations, server)
-        add_SessionServicer_to_server(self.session, server)
-        server.add_generic_rpc_handlers((self.exchange.handler(),))
-        add_admin_services(self._admin, server)
+    def handlers(self) -> Handlers:
+        """Return the handlers of all services."""
+        services = {
+            "KV": self.kv,
+            "Watch": self.watch,
+            "Lease": self.lease,
+            "Lock": self.lock,
+            "Queue": self.queue,
+            "Reservations": self.reservations,
+            "Session": self.session,
+        }
+        handlers = self.exchange.handlers() | admin_handlers(self._admin)
+        for name, service in services.items():
+            handlers |= handlers_of(f"ostraka.v1.{name}", service)
+        return handlers
 
 
-def add_admin_services(admin: Dispatcher, server: grpc.aio.Server) -> None:
-    """Register the RPCs of `admin/methods.py` with `server`."""
-    services: defaultdict[str, dict[str, Any]] = defaultdict(dict)
-    for method in _ADMIN_METHODS:
-        name = method.path.rpartition("/")[2]
-        services[method.service][name] = grpc.unary_unary_rpc_method_handler(
+def admin_handlers(admin: Dispatcher) -> Handlers:
+    """Return the handlers of the RPCs in `admin/methods.py`."""
+    return {
+        method.path: Handler(
             partial(_serve, admin, method), method.request_type.FromString, method.response_type.SerializeToString
         )
-
-    handlers = [grpc.method_handlers_generic_handler(service, methods) for service, methods in services.items()]
-    server.add_generic_rpc_handlers(handlers)
+        for method in _ADMIN_METHODS
+    }
 
 
 async def _serve(admin: Dispatcher, method: Method, request: Message, context: Context) -> Any:

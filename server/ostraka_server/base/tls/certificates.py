@@ -5,28 +5,21 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
 from ostraka._transport.tls import CertificateError, MadeOfFiles
 from ostraka._util.clock import SystemWallClock
-from ostraka_server.base.config import Config
 from ostraka_server.base.config import Tls as Settings
-from ostraka_server.base.tls.expiry import CA_WARNING_S, ClientCertificates, Validity, path_to, validity
+from ostraka_server.base.tls.expiry import ClientCertificates, path_to, validity
 from ostraka_server.base.tls.faults import Expected
 from ostraka_server.base.tls.files import InUse, NodeAsClient, NodeFiles
-from ostraka_server.base.tls.node_names import (
-    Check,
-    NameCheck,
-    chain_in,
-    descends,
-    enforce,
-    forbid_resumption,
-    has_signed,
-)
+from ostraka_server.base.tls.identities import Check, chain_in
+from ostraka_server.base.tls.node_names import NameCheck, descends, enforce, forbid_resumption, has_signed
 from ostraka_server.base.tls.pem import cas_in, parse
+from ostraka_server.base.tls.periods import CA_WARNING_S, Validity
 
 ANY_NAMES = Expected()
 
@@ -83,13 +76,6 @@ class Certificates:
                 f"the other nodes would reject {cert}, because {problem}: add one of its names to that setting on all "
                 "nodes, or issue a certificate with an allowed name"
             )
-
-    @classmethod
-    def of(cls, config: Config) -> Certificates | None:
-        """Return the certificates of a node, or None if it does not use TLS. Raises CertificateError."""
-        if config.tls.cert is None:
-            return None
-        return cls(config.tls, Expected(config.node, config.advertise_client.host))
 
     def reload(self) -> None:
         """Let new connections use the files that have changed. This blocks the calling thread."""
@@ -150,21 +136,6 @@ class Certificates:
     def authorities(self) -> Mapping[str, Validity]:
         """Return, by the setting that names its file, each CA whose expiry would end all connections of one kind."""
         return self._ca_validities.get()
-
-
-def replica_port_problem(config: Config) -> str:
-    """Return why somebody other than a node could use this node's replica port, with the remedy, or else "".
-
-    Any process that can use that port bypasses access control. This reads the CA files.
-    """
-    if config.tls.cert is not None:
-        return shared_ca_problem(config.tls)
-    if config.listen_replica not in config.open_to_others:
-        return ""
-    return (
-        f"the replica port listens on {config.listen_replica} without TLS, so anyone who can reach it can act as a "
-        "node: set tls.cert, tls.key and tls.ca"
-    )
 
 
 def shared_ca_problem(settings: Settings) -> str:
@@ -273,10 +244,3 @@ def _cas_of(files: InUse, *ca_files: Path) -> list[x509.Certificate]:
 
 def _end_of(certificate: x509.Certificate) -> datetime:
     return certificate.not_valid_after_utc
-
-
-def names_in(certificate: dict[str, Any]) -> frozenset[str]:
-    """Return the DNS names and common names of a certificate in the format of `SSLSocket.getpeercert`."""
-    common = {value for part in certificate.get("subject", ()) for kind, value in part if kind == "commonName"}
-    dns = {value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"}
-    return frozenset(common | dns)

@@ -9,38 +9,16 @@ from cryptography import x509
 
 from ostraka._transport.tls import MadeOfFiles
 from ostraka._util.clock import WallClock
-from ostraka._util.phrases import duration
 from ostraka_server.base.logging_setup import fields
-from ostraka_server.base.tls.node_names import VERDICTS_MAX, Check, has_signed
-
-WARNING_S: Final = 7 * 86_400
-CA_WARNING_S: Final = 30 * 86_400
-"""Replacing a CA takes longer than renewing a certificate, because every client has to trust the new one first."""
-WARNING_SHARE: Final = 0.25
-"""Only this last share of a lifetime causes a warning. A short-lived certificate would otherwise always have one."""
+from ostraka_server.base.tls.identities import Check
+from ostraka_server.base.tls.node_names import VERDICTS_MAX, has_signed
+from ostraka_server.base.tls.periods import CA_WARNING_S, WARNING_S, Validity
 
 REMEMBERED_S: Final = 26 * 3600
 """How long a client's certificate is reported after its last use. This covers a job that connects once a day."""
 REMEMBERED_MAX: Final = 1024
 
 log = logging.getLogger("ostraka.tls")
-
-
-class Validity(NamedTuple):
-    """The period in which a certificate or a token is valid, in seconds since 1970."""
-
-    start: float
-    end: float
-    subject: str = ""
-    warning_s: float = WARNING_S
-
-    def is_ending(self, now: float) -> bool:
-        """Return whether less than `warning_s` and less than `WARNING_SHARE` of the period remain."""
-        return self.end - now < min(self.warning_s, WARNING_SHARE * (self.end - self.start))
-
-    def phrase(self, now: float) -> str:
-        """Return "has expired", or a phrase such as "expires in 5 d"."""
-        return f"expires in {duration(int(self.end - now))}" if self.end > now else "has expired"
 
 
 def validity(certificate: x509.Certificate, warning_s: float = WARNING_S) -> Validity:

@@ -1,15 +1,15 @@
 """Finds the reasons why peers would reject a node's certificate, by handshakes in memory."""
 
 import ssl
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from cryptography import x509
 
-from ostraka._transport.tls import read_pem, rejection_of, show, trust
-from ostraka_server.base.tls.listening import reason
-from ostraka_server.base.tls.node_names import Check, names_of
+from ostraka._transport.tls import read_pem, show, trust
+from ostraka_server.base.tls.handshakes import why_rejected
+from ostraka_server.base.tls.identities import Check
+from ostraka_server.base.tls.node_names import names_of
 from ostraka_server.base.tls.pem import parse
 
 _IGNORE_TIME: Final = 0x200000
@@ -67,33 +67,3 @@ def _context(side: int, cert: Path, key: Path, ca: Path) -> ssl.SSLContext:
     show(context, cert, key)
     trust(context, ca)
     return context
-
-
-def why_rejected(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None = None) -> str:
-    """Return why a handshake between these contexts fails, or else ""."""
-    try:
-        handshake(client, server, host)
-    except ssl.SSLCertVerificationError as error:
-        return rejection_of(error).removesuffix(".")
-    except ssl.SSLError as error:
-        return reason(error)
-    except ValueError as error:  # The host is not a valid name.
-        return str(error)
-    return ""
-
-
-def handshake(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None = None) -> ssl.SSLObject:
-    """Complete a handshake in memory, and return the server's end. Raises SSLError."""
-    if host is not None:
-        host = host.partition("%")[0].removesuffix(".")  # The SDK omits an IPv6 zone and a final dot too.
-    to_server = ssl.MemoryBIO()
-    to_client = ssl.MemoryBIO()
-    dialing = client.wrap_bio(incoming=to_client, outgoing=to_server, server_hostname=host)
-    accepting = server.wrap_bio(incoming=to_server, outgoing=to_client, server_side=True)
-
-    # Each side runs until it needs the other's data. Three rounds complete a handshake.
-    for _ in range(3):
-        for side in dialing, accepting:
-            with suppress(ssl.SSLWantReadError):
-                side.do_handshake()
-    return accepting

@@ -21,7 +21,7 @@ from ostraka._util import presence
 from ostraka._util.clock import WallClock
 from ostraka_server.base.file_system import memory_file
 from ostraka_server.base.tls.faults import Expected, faults_of
-from ostraka_server.base.tls.node_names import Check
+from ostraka_server.base.tls.identities import Check
 from ostraka_server.base.tls.pem import cas_in, parse, read_ca, read_pair
 
 CLOCK_MARGIN_S = 1.0

@@ -1,25 +1,23 @@
 """Enforces `tls.node_names`: a certificate that is trusted only because of `tls.ca` needs one of these names.
 
-The check is part of the TLS context, so no caller can omit it, and no Hello is sent to a rejected peer. grpcio has no
-hook for handshakes, so the gRPC ports check each RPC instead, with either engine. Neither library reports which CA it
-has used, so a port that also accepts clients follows the signatures of the verified chain to a CA for clients.
+The check is part of the TLS context, so no caller can omit it, and no Hello is sent to a rejected peer. The gRPC ports
+check each RPC instead, so that they can report the reason. OpenSSL does not report which CA it has used, so a port that
+also accepts clients follows the signatures of the verified chain to a CA for clients.
 """
 
-import re
 import ssl
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.x509.oid import NameOID
 
+from ostraka_server.base.tls.identities import Check, chain_in, compiled
+
 VERDICTS_MAX: Final = 1024
 """The number of chains whose result is cached, because a gRPC port checks the chain for each RPC."""
-
-type Check = Callable[[bytes], str]
-"""Returns why a peer is rejected, or "". It takes the peer's certificate in PEM, followed by its intermediate CAs."""
 
 
 class NameCheck:
@@ -48,12 +46,6 @@ class NameCheck:
         return f"none of its names {names} is in tls.node_names {list(self._patterns)}{ca_remark}"
 
 
-def compiled(patterns: Iterable[str]) -> re.Pattern[str]:
-    """Return the expression that fully matches the names of nodes. A "*" matches within one label of a name."""
-    alternatives = [re.escape(pattern).replace(r"\*", "[^.]*") for pattern in patterns]
-    return re.compile("|".join(alternatives), re.IGNORECASE | re.ASCII)
-
-
 def enforce(context: ssl.SSLContext, check: Check) -> None:
     """Make every handshake of `context` fail unless `check` accepts the peer. No data is exchanged before that."""
 
@@ -78,15 +70,6 @@ def forbid_resumption(context: ssl.SSLContext) -> None:
     """Make a server issue no session tickets, because they do not preserve a client's intermediate CAs."""
     context.num_tickets = 0
     context.options |= ssl.OP_NO_TICKET
-
-
-def chain_in(session: ssl.SSLObject) -> bytes:
-    """Return the peer's certificate in PEM, followed by the intermediate CAs that it has sent."""
-    # The public method get_unverified_chain raises an error if the client has sent no certificate.
-    connection: Any = vars(session)["_sslobj"]
-    chain = connection.get_unverified_chain() or ()
-    # Python puts None in place of the certificate of a client that has sent none.
-    return "".join(certificate.public_bytes() for certificate in filter(None, chain)).encode()
 
 
 def descends(

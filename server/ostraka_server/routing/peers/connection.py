@@ -16,7 +16,7 @@ from typing import Protocol, cast
 from ostraka._util.clock import Clock
 from ostraka_server.base.config import Address
 from ostraka_server.base.logging_setup import LogLimiter, fields
-from ostraka_server.base.tls.certificates import names_in
+from ostraka_server.base.tls.identities import names_in
 from ostraka_server.routing.peers.admission.hellos import printable
 from ostraka_server.routing.peers.frames import FrameReader, MalformedFrame, encode, other_protocol
 from ostraka_server.routing.peers.rpc import RpcClient, RpcServer, Serve, ServeUnary

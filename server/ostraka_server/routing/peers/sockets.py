@@ -7,14 +7,16 @@ import asyncio
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from ostraka._util.clock import Clock
 from ostraka._util.waiting import within
 from ostraka_server.base.config import Address
 from ostraka_server.base.tls import listening
-from ostraka_server.base.tls.certificates import Certificates
 from ostraka_server.routing.peers.resolver import Resolver
+
+if TYPE_CHECKING:
+    from ostraka_server.base.tls.certificates import Certificates
 
 UNACKNOWLEDGED_MAX_MS = 3000
 """A connection is closed if the peer acknowledges nothing for this long. Otherwise TCP would retransmit with

@@ -7,7 +7,7 @@ from ostraka._protocol.certificate_names import NODE_NAME
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ADMIN, AccessGrant, PolicyChange, Role
 from ostraka.v1.cluster_pb2 import FormRequest
 from ostraka_server.base.config import Config
-from ostraka_server.base.tls import node_names
+from ostraka_server.base.tls import identities
 from ostraka_server.services.access.changes import NAME_BYTES_MAX, Draft, rejected
 from ostraka_server.services.access.policy import Policy
 from ostraka_server.wire.policy_pb2 import Charter
@@ -36,7 +36,7 @@ class Charters:
         self._default_mode = ACCESS_ON if config.require_tls and config.remote_client_ports else ACCESS_OFF
         self._exposure = exposure
         members = (member.node for member in config.members)
-        self._node_names = node_names.compiled([NODE_NAME, config.node, *members, *config.tls.node_names])
+        self._node_names = identities.compiled([NODE_NAME, config.node, *members, *config.tls.node_names])
 
     def propose(self, request: FormRequest, certificate_names: Sequence[str]) -> Proposal:
         """Return the charter for a caller whose certificate has these names. Raises AdminTokenNeeded or ChangeError."""

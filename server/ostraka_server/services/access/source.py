@@ -14,7 +14,7 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.base.config import Config
 from ostraka_server.base.logging_setup import fields
 from ostraka_server.base.runner import Runner
-from ostraka_server.base.tls.certificates import replica_port_problem
+from ostraka_server.base.tls.optional import replica_port_problem
 from ostraka_server.replica.calls.conditions import Condition
 from ostraka_server.replica.disk.directory.storage import Storage
 from ostraka_server.routing.gateway.routing import SYSTEM_GROUP

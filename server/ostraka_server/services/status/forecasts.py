@@ -16,20 +16,22 @@ from collections.abc import Iterator
 from itertools import pairwise
 from math import inf
 from statistics import median
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from ostraka._protocol.releases import release_of_level
 from ostraka._util.clock import Clock, WallClock
 from ostraka._util.phrases import counted, duration
 from ostraka.v1.access_pb2 import ACCESS_ON
-from ostraka_server.base.tls.certificates import Certificates
-from ostraka_server.base.tls.expiry import Validity
+from ostraka_server.base.tls.periods import Validity
 from ostraka_server.replica.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.services.access.policy import Policy
 from ostraka_server.services.access.source import PolicySource
 from ostraka_server.services.cluster.upgrade import Upgrade
 from ostraka_server.services.hosting.history_budget import explain_history_size
 from ostraka_server.services.status.problems import Finding, Kind
+
+if TYPE_CHECKING:
+    from ostraka_server.base.tls.certificates import Certificates
 
 MEMORY_BYTES_MIN: Final = 1 << 30
 """The memory that the manual requires for a node."""

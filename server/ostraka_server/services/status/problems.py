@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum, auto
 from math import inf
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from ostraka._protocol.health.reports import groups_named
 from ostraka._util.clock import Clock, WallClock
@@ -16,8 +16,7 @@ from ostraka._util.phrases import counted, duration
 from ostraka.v1.access_pb2 import ACCESS_ON
 from ostraka_server.base.config import Split
 from ostraka_server.base.logging_setup import fields
-from ostraka_server.base.tls.certificates import Certificates
-from ostraka_server.base.tls.expiry import Validity
+from ostraka_server.base.tls.periods import Validity
 from ostraka_server.replica.calls.errors import FREE_SPACE
 from ostraka_server.routing.gateway.routing import SHARDS_MAX, SYSTEM_GROUP, RoutingTable
 from ostraka_server.routing.peers.clock_offsets import ClockOffsets
@@ -29,6 +28,9 @@ from ostraka_server.services.hosting.history_budget import explain_history_size
 from ostraka_server.services.hosting.replicas import Replicas
 from ostraka_server.services.quotas.gate import Exceeded
 from ostraka_server.services.quotas.keeper import QuotaKeeper
+
+if TYPE_CHECKING:
+    from ostraka_server.base.tls.certificates import Certificates
 
 CHECK_INTERVAL_S = 1.0
 

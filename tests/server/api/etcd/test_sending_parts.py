@@ -2,7 +2,7 @@
 
 import pytest
 
-from ostraka_server.api.etcd.grpc_port import services_of
+from ostraka_server.api.etcd.grpc_port import etcd_handlers
 from ostraka_server.base.config import Limits
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.rigs.clocks import VirtualClock, virtual_time
@@ -16,7 +16,7 @@ from tests.server.api.etcd.response_parts import EVERYTHING, MIB, RANGE, VALUES,
 @virtual_time
 async def test_an_unread_response_does_not_affect_others_on_its_connection(clock: VirtualClock, end: str) -> None:
     node, port = filled(clock), MemoryPort(clock, Limits(unsent_bytes_max=2 * MIB))
-    port._interceptor.add_generic_rpc_handlers(services_of(node.api))
+    port._interceptor.register(etcd_handlers(node.api))
     client = await port.client({INITIAL_WINDOW_SIZE: 0})
     client.opens_windows = False
     client.grant(0, 9 * MIB)

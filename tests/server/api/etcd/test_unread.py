@@ -7,7 +7,7 @@ import pytest
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.api.etcd.front_end import is_read
-from ostraka_server.api.etcd.grpc_port import services_of
+from ostraka_server.api.etcd.grpc_port import etcd_handlers
 from ostraka_server.api.etcd.large import memory
 from ostraka_server.base.config import Limits
 from ostraka_server.replica.calls.call import NODE
@@ -29,7 +29,7 @@ KEY = {"key": b64(b"k")}
 
 def port_of(node: JsonNode, clock: VirtualClock, limits: Limits | None = None) -> MemoryPort:
     port = MemoryPort(clock, limits)
-    port._interceptor.add_generic_rpc_handlers(services_of(node.api))
+    port._interceptor.register(etcd_handlers(node.api))
     port.unsent.pools += node.api.keyspace.memory.ordinary, node.api.keyspace.memory.huge
     return port
 

@@ -9,9 +9,9 @@ from functools import wraps
 from random import Random
 from typing import Any
 
-import grpc
-
+from ostraka.errors import Status
 from ostraka_server.api.grpc.credentials import credentials_of
+from ostraka_server.api.grpc.handlers import Handler, Handlers, in_service
 from ostraka_server.api.grpc.policy import native_policy
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.base.config import Address, Limits
@@ -73,7 +73,7 @@ class Echo:
         self.free = asyncio.Event()
         timers = dict.fromkeys(("ping_after_ms", "ping_timeout_ms", "handshake_timeout_ms"), NEVER_MS)
         own = native_policy(limits)._replace(**timers | policy)
-        self.server = new_server(limits, self._add_to, policy=own, certificates=certificates)
+        self.server = new_server(limits, self._handlers(), policy=own, certificates=certificates)
 
     async def _unary(self, request: bytes, context: Any) -> bytes:
         self.requests.append(request)
@@ -92,7 +92,7 @@ class Echo:
     async def _fail(self, request: bytes, context: Any) -> None:
         """Fail with the request as the message, and with the metadata whose keys begin with `echo` as trailers."""
         echoed = tuple((key, value) for key, value in context.invocation_metadata() if key.startswith("echo"))
-        await context.abort(grpc.StatusCode.NOT_FOUND, request.decode(), echoed)
+        await context.abort(Status.NOT_FOUND, request.decode(), echoed)
 
     async def _inspect(self, request: bytes, context: Any) -> bytes:
         """Respond with what the handler knows about its RPC, as JSON. Binary metadata is a list of numbers."""
@@ -121,18 +121,18 @@ class Echo:
         await self._hold(b"", context)
         return b"%d" % sum([len(each) async for each in requests])
 
-    def _add_to(self, server: grpc.aio.Server) -> None:
-        methods: dict[str, Any] = {
-            "Unary": grpc.unary_unary_rpc_method_handler(self._unary),
-            "Hold": grpc.unary_unary_rpc_method_handler(self._hold),
-            "Fail": grpc.unary_unary_rpc_method_handler(self._fail),
-            "Inspect": grpc.unary_unary_rpc_method_handler(self._inspect),
-            "Collect": grpc.stream_unary_rpc_method_handler(self._collect),
-            "Repeat": grpc.unary_stream_rpc_method_handler(self._repeat),
-            "Chat": grpc.stream_stream_rpc_method_handler(self._chat),
-            "Deaf": grpc.stream_unary_rpc_method_handler(self._deaf),
+    def _handlers(self) -> Handlers:
+        methods = {
+            "Unary": Handler(self._unary),
+            "Hold": Handler(self._hold),
+            "Fail": Handler(self._fail),
+            "Inspect": Handler(self._inspect),
+            "Collect": Handler(self._collect, streams_requests=True),
+            "Repeat": Handler(self._repeat, streams_responses=True),
+            "Chat": Handler(self._chat, streams_requests=True, streams_responses=True),
+            "Deaf": Handler(self._deaf, streams_requests=True),
         }
-        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Echo", methods),))
+        return in_service("test.Echo", methods)
 
 
 @asynccontextmanager

@@ -4,11 +4,10 @@ import asyncio
 from random import Random
 from unittest.mock import Mock
 
-import grpc
-
+from ostraka_server.api.grpc.handlers import Handlers
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.orca import LoadService
-from ostraka_server.api.grpc.services import add_services, service_names
+from ostraka_server.api.grpc.services import all_handlers, service_names
 from ostraka_server.api.v1.services import Services
 from ostraka_server.base.config import Limits
 from ostraka_server.services.status.node_load import NodeLoad
@@ -20,7 +19,7 @@ from tests.server.api.cluster_node import ClusterNode
 SERVICES = service_names(Services)
 
 
-def add_all(server: grpc.aio.Server, *, reflection: bool = True) -> None:
+def node_handlers(*, reflection: bool = True) -> Handlers:
     cluster = Cluster(1)
     cluster.elect("n1")
     node = ClusterNode(cluster, "n1")
@@ -28,7 +27,7 @@ def add_all(server: grpc.aio.Server, *, reflection: bool = True) -> None:
     health.serve(hosting(cluster.nodes["n1"]).table)
     load = NodeLoad(node.gateway, cluster.clock, float, lambda: None)
     services = Services(node.gateway, node.admin, Mock(), load, Limits(), cluster.clock, Random(0))
-    add_services(server, services, health, LoadService(load, cluster.clock), reflection=reflection)
+    return all_handlers(services, health, LoadService(load, cluster.clock), reflection=reflection)
 
 
 async def grpcurl(*arguments: str) -> str:

@@ -386,7 +386,7 @@ async def test_tiny_tls_records_are_spread_over_iterations(clock: VirtualClock, 
 @pytest.mark.parametrize("abuse", [*FLOODS, *FATAL])
 @on_new_loop
 async def test_another_client_is_served_during_and_after_abuse(abuse: str) -> None:
-    async with serving(Service(BootClock()).add_to) as address, h2.connect(address) as other:
+    async with serving(Service(BootClock()).handlers()) as address, h2.connect(address) as other:
         async with h2.connect(address) as client:
             client.send((FLOODS | FATAL)[abuse](client))
             assert (await other.call(UNARY, b"during")).messages == [b"during"]
@@ -396,7 +396,7 @@ async def test_another_client_is_served_during_and_after_abuse(abuse: str) -> No
 
 @on_new_loop
 async def test_a_client_that_never_reads_does_not_block_another_one() -> None:
-    async with serving(Service(BootClock()).add_to) as address, h2.connect(address) as other:
+    async with serving(Service(BootClock()).handlers()) as address, h2.connect(address) as other:
         async with h2.connect(address, {h2.INITIAL_WINDOW_SIZE: h2.NUMBER_MAX}) as client:
             client.grant(0, 1 << 30)
             for _ in range(40):

@@ -2,8 +2,7 @@
 
 import asyncio
 
-import grpc
-
+from ostraka.errors import Status
 from ostraka_server.base.config import Limits
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.server.api.v1.exchange_streams import Stream, exchange_service, leading
@@ -40,7 +39,7 @@ async def test_stream_is_terminated_after_the_grace_period(clock: VirtualClock) 
     assert not stream.task.done()
     await clock.sleep(TERMINATED_BY_S - ASKED_BY_S)
     assert stream.status is not None
-    assert stream.status[0] is grpc.StatusCode.DEADLINE_EXCEEDED
+    assert stream.status[0] is Status.DEADLINE_EXCEEDED
     assert "connection_age_grace_ms (5000 ms)" in stream.status[1]
     assert not stream.detail.surely_not_done, "the outcome of the put is unknown"
     assert (service.streams, service.streams_cut, rig.gateway.in_flight) == (0, 1, 0)

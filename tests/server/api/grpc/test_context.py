@@ -3,6 +3,7 @@
 import grpc
 import pytest
 
+from ostraka.errors import Status
 from ostraka_server.api.grpc.context import code_name
 
 
@@ -16,3 +17,7 @@ def test_codes_have_names(code: int, name: str) -> None:
 
 def test_every_code_has_a_unique_name() -> None:
     assert len({code_name(code.value[0]) for code in grpc.StatusCode}) == len(grpc.StatusCode)
+
+
+def test_the_codes_are_those_of_grpcio() -> None:
+    assert {code.name: code.value for code in Status} == {code.name: code.value[0] for code in grpc.StatusCode}

@@ -10,6 +10,7 @@ import pytest
 
 from ostraka._util.clock import BootClock
 from ostraka_server.api.grpc.credentials import credentials_of
+from ostraka_server.api.grpc.handlers import Handler, in_service
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.base import config
 from ostraka_server.base.tls.certificates import Certificates
@@ -73,10 +74,10 @@ def test_a_service_runs_as_the_user_of_the_token_or_else_of_the_certificate(tmp_
             return error.code()
 
     async def run() -> list[object]:
-        methods = dict.fromkeys(("Shards", "Unlisted"), grpc.unary_unary_rpc_method_handler(who))
-        handler = grpc.method_handlers_generic_handler("ostraka.v1.Cluster", methods)
+        methods = dict.fromkeys(("Shards", "Unlisted"), Handler(who))
+        handlers = in_service("ostraka.v1.Cluster", methods)
         guard = GuardedNode(BootClock()).guard
-        server = new_server(config.Limits(), lambda each: each.add_generic_rpc_handlers((handler,)), guard=guard)
+        server = new_server(config.Limits(), handlers, guard=guard)
         address = listen(server, config.Address("127.0.0.1", 0), certificates=certificates)
         await server.start()
         try:

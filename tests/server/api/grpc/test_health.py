@@ -75,7 +75,7 @@ def test_retiring_node_is_not_serving() -> None:
 @asynccontextmanager
 async def client(health: Health) -> AsyncIterator[HealthStub]:
     async with (
-        serving(lambda server: server.add_generic_rpc_handlers((health.handler(),))) as address,
+        serving(health.handlers()) as address,
         grpc.aio.insecure_channel(address) as channel,
     ):
         yield HealthStub(channel)

@@ -8,6 +8,9 @@ from typing import Any
 import grpc
 import pytest
 
+from ostraka.errors import Status
+from ostraka_server.api.grpc.context import END
+from ostraka_server.api.grpc.handlers import Handler, Handlers, in_service
 from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
 from tests.rigs.clocks import ManualClock
 from tests.server.api.loads import SteadyLoad
@@ -44,27 +47,27 @@ class Service:
         return b"".join([await self.unary(request, context) async for request in requests])
 
     async def reader(self, _: Any, context: Context) -> None:
-        while (request := await context.read()) is not grpc.aio.EOF:
+        while (request := await context.read()) is not END:
             await context.write(await self.unary(request, context))
 
     async def _do(self, request: bytes, context: Context) -> None:
         self.clock.advance(0.25)
         if request == b"abort":
-            await context.abort(grpc.StatusCode.NOT_FOUND, "no such thing")
+            await context.abort(Status.NOT_FOUND, "no such thing")
         if request == b"raise":
             raise ValueError("injected failure")
         if request == b"wait":
             await asyncio.Event().wait()
 
-    def handler(self) -> grpc.GenericRpcHandler:
+    def handlers(self) -> Handlers:
         methods: dict[str, Any] = {
-            "Unary": grpc.unary_unary_rpc_method_handler(self.unary),
-            "Generator": grpc.unary_stream_rpc_method_handler(self.generator),
-            "Writer": grpc.unary_stream_rpc_method_handler(self.writer),
-            "Gatherer": grpc.stream_unary_rpc_method_handler(self.collector),
-            "Reader": grpc.stream_stream_rpc_method_handler(self.reader),
+            "Unary": Handler(self.unary),
+            "Generator": Handler(self.generator, streams_responses=True),
+            "Writer": Handler(self.writer, streams_responses=True),
+            "Gatherer": Handler(self.collector, streams_requests=True),
+            "Reader": Handler(self.reader, streams_requests=True, streams_responses=True),
         }
-        return grpc.method_handlers_generic_handler("test.Service", methods)
+        return in_service("test.Service", methods)
 
 
 KINDS = {
@@ -103,12 +106,9 @@ def counted(test: Callable[[grpc.aio.Channel, Service], Awaitable[None]]) -> dic
     """Run a test, stop the server, and return the statistics by method."""
     service = Service()
 
-    def add(server: grpc.aio.Server) -> None:
-        server.add_generic_rpc_handlers((service.handler(),))
-
     async def main() -> None:
         async with (
-            serving(add, service.stats, SteadyLoad(), service.clock) as address,
+            serving(service.handlers(), service.stats, SteadyLoad(), service.clock) as address,
             grpc.aio.insecure_channel(address) as channel,
         ):
             await test(channel, service)

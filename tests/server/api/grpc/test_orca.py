@@ -11,7 +11,7 @@ import pytest
 from ostraka.v1.load_pb2 import LoadReport, LoadReportRequest
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.orca import SERVICE, TRAILER, TRAILERS_MAX, Trailers
-from tests.server.api.grpc.load_reports import METHOD, adding
+from tests.server.api.grpc.load_reports import METHOD, reporting_handlers
 from tests.server.api.loads import SteadyLoad
 from tests.server.api.serving import serving
 
@@ -25,7 +25,9 @@ async def shares(config: dict[str, object], calls: int = 600) -> list[float]:
     stats = [RpcStats() for _ in UTILIZATIONS]
     async with AsyncExitStack() as stack:
         addresses = [
-            await stack.enter_async_context(serving(adding(SteadyLoad(utilization)), counter, SteadyLoad(utilization)))
+            await stack.enter_async_context(
+                serving(reporting_handlers(SteadyLoad(utilization)), counter, SteadyLoad(utilization))
+            )
             for utilization, counter in zip(UTILIZATIONS, stats, strict=True)
         ]
         options = [("grpc.service_config", json.dumps({"loadBalancingConfig": [{"weighted_round_robin": config}]}))]
@@ -72,7 +74,7 @@ def test_reports_are_streamed_at_the_requested_interval() -> None:
     async def scenario() -> None:
         load, request = SteadyLoad(0.25), LoadReportRequest()
         request.report_interval.FromMilliseconds(100)
-        async with serving(adding(load)) as address, grpc.aio.insecure_channel(address) as channel:
+        async with serving(reporting_handlers(load)) as address, grpc.aio.insecure_channel(address) as channel:
             stream = channel.unary_stream(f"/{SERVICE}/StreamCoreMetrics")(request.SerializeToString())
             reports = [LoadReport.FromString(await stream.read()) for _ in range(3)]
             assert [report.application_utilization for report in reports] == [0.25] * 3

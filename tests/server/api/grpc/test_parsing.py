@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from ostraka._util.clock import BootClock
-from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
+from ostraka_server.api.grpc.handlers import handlers_of
 from ostraka_server.api.v1.command_services import KvService
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.base.config import Limits
@@ -23,15 +23,10 @@ def test_malformed_requests_are_rejected_with_the_expected_message_type(caplog: 
     async def main() -> None:
         clock = BootClock()
         gateway = Gateway(node="n1", limits=Limits(), clock=clock)
-
-        def add(server: grpc.aio.Server) -> None:
-            add_KVServicer_to_server(KvService(gateway, clock), server)
-            server.add_generic_rpc_handlers(
-                (ExchangeService(gateway, Limits(), clock, Random(0), SteadyLoad()).handler(),)
-            )
+        exchange = ExchangeService(gateway, Limits(), clock, Random(0), SteadyLoad())
 
         async with (
-            serving(add) as address,
+            serving(handlers_of("ostraka.v1.KV", KvService(gateway, clock)) | exchange.handlers()) as address,
             grpc.aio.insecure_channel(address) as channel,
         ):
             for method, expected in (

@@ -11,7 +11,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha import reflection_pb2 as v1alpha
 
-from tests.server.api.grpc.reflected_services import SERVICES, add_all, grpcurl
+from tests.server.api.grpc.reflected_services import SERVICES, grpcurl, node_handlers
 from tests.server.api.serving import serving
 
 V1 = "grpc.reflection.v1.ServerReflection"
@@ -22,7 +22,7 @@ LISTED = {*SERVICES, "grpc.health.v1.Health", V1, V1ALPHA}
 @pytest.mark.long
 def test_grpcurl_lists_describes_and_calls_without_proto_files() -> None:
     async def main() -> None:
-        async with serving(add_all) as address:
+        async with serving(node_handlers()) as address:
             assert set((await grpcurl(address, "list")).split()) == LISTED
             described = await grpcurl(address, "describe")
             assert all(f"{service} is a service:" in described for service in LISTED)
@@ -67,7 +67,7 @@ class V1Client:
 
 def test_v1_describes_itself_and_lists_the_services() -> None:
     async def main() -> None:
-        async with serving(add_all) as address, grpc.aio.insecure_channel(address) as channel:
+        async with serving(node_handlers()) as address, grpc.aio.insecure_channel(address) as channel:
             client = V1Client(channel)
             request, response = await client.messages()
             assert request.DESCRIPTOR.full_name == "grpc.reflection.v1.ServerReflectionRequest"
@@ -79,7 +79,7 @@ def test_v1_describes_itself_and_lists_the_services() -> None:
 
 def test_malformed_request_gets_an_error_response() -> None:
     async def main() -> None:
-        async with serving(add_all) as address, grpc.aio.insecure_channel(address) as channel:
+        async with serving(node_handlers()) as address, grpc.aio.insecure_channel(address) as channel:
             result = await V1Client(channel).call(b"\xff\xff")
             assert result.error_response.error_code == grpc.StatusCode.INVALID_ARGUMENT.value[0]
 
@@ -88,10 +88,31 @@ def test_malformed_request_gets_an_error_response() -> None:
 
 def test_file_is_returned_with_all_its_imports() -> None:
     async def main() -> None:
-        async with serving(add_all) as address, grpc.aio.insecure_channel(address) as channel:
+        async with serving(node_handlers()) as address, grpc.aio.insecure_channel(address) as channel:
             files = {file.name: file for file in await V1Client(channel).files_of("ostraka.v1.KV")}
-            assert "ostraka/v1/kv.proto" in files
+            assert next(iter(files)) == "ostraka/v1/kv.proto"
             assert {name for file in files.values() for name in file.dependency} <= files.keys()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("query", "kind"),
+    [
+        ({"file_by_filename": "ostraka/v1/kv.proto"}, "file_descriptor_response"),
+        ({"file_by_filename": "ostraka_server/wire/record.proto"}, "error_response"),
+        ({"file_containing_symbol": "ostraka.v1.KV.Put"}, "file_descriptor_response"),
+        ({"all_extension_numbers_of_type": "ostraka.v1.PutRequest"}, "all_extension_numbers_response"),
+        ({"all_extension_numbers_of_type": "nothing"}, "error_response"),
+        ({"file_containing_extension": {"containing_type": "ostraka.v1.PutRequest"}}, "error_response"),
+    ],
+)
+def test_each_kind_of_query_gets_its_response(query: dict[str, Any], kind: str) -> None:
+    async def main() -> None:
+        async with serving(node_handlers()) as address, grpc.aio.insecure_channel(address) as channel:
+            request = v1alpha.ServerReflectionRequest(**query)
+            result = await V1Client(channel).call(request)
+            assert (result.original_request, result.WhichOneof("message_response")) == (request, kind)
 
     asyncio.run(main())
 
@@ -99,7 +120,7 @@ def test_file_is_returned_with_all_its_imports() -> None:
 @pytest.mark.parametrize("symbol", ["ostraka_server.wire.Entry", "google.protobuf.FileDescriptorProto", "nothing"])
 def test_symbols_of_unserved_apis_are_not_exposed(symbol: str) -> None:
     async def main() -> None:
-        async with serving(add_all) as address, grpc.aio.insecure_channel(address) as channel:
+        async with serving(node_handlers()) as address, grpc.aio.insecure_channel(address) as channel:
             request = v1alpha.ServerReflectionRequest(file_containing_symbol=symbol)
             result = await V1Client(channel).call(request)
             assert result.error_response.error_code == grpc.StatusCode.NOT_FOUND.value[0]
@@ -110,7 +131,7 @@ def test_symbols_of_unserved_apis_are_not_exposed(symbol: str) -> None:
 def test_reflection_can_be_switched_off() -> None:
     async def main() -> None:
         async with (
-            serving(lambda server: add_all(server, reflection=False)) as address,
+            serving(node_handlers(reflection=False)) as address,
             grpc.aio.insecure_channel(address) as channel,
         ):
             for service in (V1, V1ALPHA):

@@ -12,6 +12,7 @@ import pytest
 
 from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc import policy as module
+from ostraka_server.api.grpc.handlers import Handler, in_service
 from ostraka_server.api.grpc.policy import METADATA_BYTES_MAX
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.base.config import Address, Limits
@@ -34,16 +35,16 @@ class Echo:
             await self.free.wait()
         return request
 
-    def add_to(self, server):
-        methods = {"Echo": grpc.unary_unary_rpc_method_handler(self.echo)}
-        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Echo", methods),))
+    def handlers(self):
+        methods = {"Echo": Handler(self.echo)}
+        return in_service("test.Echo", methods)
 
 
 @asynccontextmanager
 async def serving(limits: Limits) -> AsyncIterator[tuple[Address, Echo]]:
     """Run an echo server with these limits."""
     echo = Echo()
-    server = new_server(limits, echo.add_to)
+    server = new_server(limits, echo.handlers())
     address = listen(server, Address("127.0.0.1", 0))
     await server.start()
     try:
@@ -154,7 +155,7 @@ async def test_old_connection_accepts_no_new_rpcs_and_completes_those_in_flight(
 @run
 async def test_port_in_use_error_names_the_address_and_the_remedy() -> None:
     async with serving(Limits()) as (address, _):
-        server = new_server(Limits(), Echo().add_to)
+        server = new_server(Limits(), Echo().handlers())
         with pytest.raises(PortTaken, match=rf"{address}.*set listen_client"):
             listen(server, address)
         await server.stop(None)
@@ -174,7 +175,7 @@ def two_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_server_listens_on_all_addresses_of_a_name(two_addresses: None) -> None:
     async def test() -> None:
-        server = new_server(Limits(), Echo().add_to)
+        server = new_server(Limits(), Echo().handlers())
         address = listen(server, Address("both", 0))
         await server.start()
         for host in ("127.0.0.1", "127.0.0.2"):
@@ -188,7 +189,7 @@ def test_server_listens_on_all_addresses_of_a_name(two_addresses: None) -> None:
 def test_listening_fails_if_one_address_of_the_name_is_in_use(two_addresses: None) -> None:
     async def test() -> None:
         with socket.create_server(("127.0.0.2", 0)) as other:
-            server = new_server(Limits(), Echo().add_to)
+            server = new_server(Limits(), Echo().handlers())
             address = Address("both", other.getsockname()[1])
             with pytest.raises(PortTaken, match=f"cannot listen on {address}"):
                 listen(server, address)
@@ -199,7 +200,7 @@ def test_listening_fails_if_one_address_of_the_name_is_in_use(two_addresses: Non
 
 def test_listening_on_a_nonlocal_address_fails_with_that_address() -> None:
     async def test() -> None:
-        server = new_server(Limits(), Echo().add_to)
+        server = new_server(Limits(), Echo().handlers())
         with pytest.raises(PortTaken, match=r"cannot listen on 192\.0\.2\.1"):
             listen(server, Address("192.0.2.1", 0))
         await server.stop(None)

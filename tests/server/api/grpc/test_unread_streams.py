@@ -9,6 +9,7 @@ import pytest
 from ostraka._transport import DETAIL_KEY
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import ErrorDetail
+from ostraka_server.api.grpc.handlers import Handler
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.replica.calls import unsent
 from tests.server.api.grpc.echo import on_new_loop
@@ -33,12 +34,8 @@ async def test_a_stalled_stream_ends_with_unavailable(monkeypatch: pytest.Monkey
         finally:
             has_ended.set()
 
-    def add(server: grpc.aio.Server) -> None:
-        methods = {"Endless": grpc.unary_stream_rpc_method_handler(endless)}
-        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("t.T", methods)])
-
     async with (
-        serving(add, stats) as address,
+        serving({"/t.T/Endless": Handler(endless, streams_responses=True)}, stats) as address,
         grpc.aio.insecure_channel(address, SMALL_WINDOW) as channel,
     ):
         call = channel.unary_stream(ENDLESS)(b"")

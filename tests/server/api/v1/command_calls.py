@@ -1,8 +1,7 @@
 """Calls the unary services without a gRPC server."""
 
-import grpc
-
 from ostraka._transport import DETAIL_KEY
+from ostraka.errors import Status
 from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka_server.api.v1.command_services import KvService
 from tests.rigs.clocks import VirtualClock
@@ -18,14 +17,14 @@ class Context:
 
     def __init__(self, remaining_s: float | None = None) -> None:
         self._remaining_s = remaining_s
-        self.status: grpc.StatusCode | None = None
+        self.status: Status | None = None
         self.message = ""
         self.detail = ErrorDetail()
 
     def time_remaining(self) -> float | None:
         return self._remaining_s
 
-    async def abort(self, code: grpc.StatusCode, message: str, metadata: tuple[tuple[str, bytes], ...]) -> None:
+    async def abort(self, code: Status, message: str, metadata: tuple[tuple[str, bytes], ...]) -> None:
         self.status, self.message = code, message
         ((key, value),) = metadata
         assert key == DETAIL_KEY

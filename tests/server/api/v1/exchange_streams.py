@@ -4,11 +4,11 @@ import asyncio
 from random import Random
 from typing import Any, cast
 
-import grpc
-
 from ostraka._transport import frames_pb2 as frames
+from ostraka.errors import Status
 from ostraka.v1.common_pb2 import ErrorDetail
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
+from ostraka_server.api.grpc.context import END
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.base.config import Limits
 from ostraka_server.replica.calls.unsent import UnsentResponses
@@ -40,7 +40,7 @@ class Stream:
         """Cleared while the client does not read, in which case flow control blocks the service's writes."""
         self.reads.set()
         self.asked_to_retire = 0
-        self.status: tuple[grpc.StatusCode, str] | None = None
+        self.status: tuple[Status, str] | None = None
         self.detail = ErrorDetail()
         service = service or exchange_service(rig)
         self.unsent = unsent or UnsentResponses(Limits().unsent_bytes_max, rig.clock)
@@ -52,7 +52,7 @@ class Stream:
     async def read(self) -> Any:
         return await self._inbox.get()
 
-    async def abort(self, code: grpc.StatusCode, message: str, metadata: tuple[tuple[str, bytes], ...]) -> None:
+    async def abort(self, code: Status, message: str, metadata: tuple[tuple[str, bytes], ...]) -> None:
         self.status = (code, message)
         self.detail = ErrorDetail.FromString(metadata[0][1])
         raise Aborted
@@ -77,7 +77,7 @@ class Stream:
         await turns()
 
     async def half_close(self) -> None:
-        self._inbox.put_nowait(grpc.aio.EOF)
+        self._inbox.put_nowait(END)
         await turns()
 
     @property

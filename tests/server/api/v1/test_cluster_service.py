@@ -17,7 +17,7 @@ from ostraka.v1.cluster_pb2_grpc import ClusterStub
 from ostraka.v1.common_pb2 import ErrorDetail, Reason
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.admin.methods import TIMEOUT_S, TRANSFER_TIMEOUT_S
-from ostraka_server.api.v1.services import add_admin_services
+from ostraka_server.api.v1.services import admin_handlers
 from ostraka_server.base.levels import HIGHEST
 from ostraka_server.replica.disk.directory.data_directory import cluster_id
 from ostraka_server.routing.gateway.routing import Shard, ShardDescriptor
@@ -39,7 +39,7 @@ class Node(ClusterNode):
     @asynccontextmanager
     async def client(self) -> AsyncIterator[ClusterAsyncStub]:
         async with (
-            serving(lambda server: add_admin_services(self.admin, server)) as address,
+            serving(admin_handlers(self.admin)) as address,
             grpc.aio.insecure_channel(address) as channel,
         ):
             yield ClusterStub(channel)

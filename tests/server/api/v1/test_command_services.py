@@ -3,9 +3,9 @@
 import asyncio
 from typing import Any
 
-import grpc
 import pytest
 
+from ostraka.errors import Status
 from ostraka.v1.common_pb2 import SERIALIZABLE, Reason
 from ostraka.v1.kv_pb2 import DeleteRequest, GetRequest, PutRequest, RangeRequest
 from ostraka_server.api.v1.command_services import KvService
@@ -58,7 +58,7 @@ async def test_rejection_becomes_a_status_with_its_detail(clock: VirtualClock) -
     context = Context()
     with pytest.raises(Aborted):
         await kv.Put(PutRequest(), context)
-    assert context.status is grpc.StatusCode.INVALID_ARGUMENT
+    assert context.status is Status.INVALID_ARGUMENT
     assert context.detail.reason == Reason.INVALID
     assert context.detail.surely_not_done
     assert "key is empty" in context.message
@@ -74,7 +74,7 @@ def test_call_uses_the_deadline_of_the_rpc(remaining_s: float | None, expected_s
         context = Context(remaining_s)
         with pytest.raises(Aborted):
             await kv.Put(PutRequest(key=b"k"), context)
-        assert context.status is grpc.StatusCode.DEADLINE_EXCEEDED
+        assert context.status is Status.DEADLINE_EXCEEDED
         assert clock.now() == pytest.approx(expected_s, abs=0.1)
 
     check()

@@ -10,6 +10,7 @@ import pytest
 
 from ostraka._transport import frames_pb2 as frames
 from ostraka._util.clock import BootClock
+from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
 from ostraka_server.api.v1 import exchange_service as module
@@ -188,7 +189,7 @@ def test_a_frame_of_too_many_calls_ends_its_stream(kind: str) -> None:
             frame = frames.ExchangeRequest(calls=[frames.Call(id=i) for i in many])
         await stream.send_raw(frame.SerializeToString())
         assert stream.status is not None
-        assert stream.status[0] is grpc.StatusCode.INVALID_ARGUMENT
+        assert stream.status[0] is Status.INVALID_ARGUMENT
         assert f"more than {module.FRAME_CALLS_MAX} calls" in stream.status[1]
         assert not stream.detail.surely_not_done, "the outcome of the put is unknown"
         assert not stream.frames
@@ -204,7 +205,7 @@ async def test_streams_are_bounded(clock: VirtualClock) -> None:
     first, second, third = (Stream(rig, service) for _ in range(3))
     await turns()
     assert third.status is not None
-    assert third.status[0] is grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert third.status[0] is Status.RESOURCE_EXHAUSTED
     assert "streams_max (2)" in third.status[1]
     assert third.detail.reason == Reason.OVERLOADED
     assert third.detail.surely_not_done
@@ -331,7 +332,7 @@ async def test_replies_to_writes_above_the_limit_end_only_a_stalled_stream(clock
     if reads:
         assert [each.HasField("put") for each in stream.replies.values()] == [True] * 2
     else:
-        assert stream.status is not None and stream.status[0] is grpc.StatusCode.UNAVAILABLE
+        assert stream.status is not None and stream.status[0] is Status.UNAVAILABLE
         assert "unsent_bytes_per_stream_max (1500 bytes)" in stream.status[1]
         assert not stream.detail.surely_not_done, "the puts were applied"
     assert rig.gateway.in_flight == service.unsent_bytes == stream.unsent.size == 0
@@ -353,10 +354,7 @@ async def send_and_never_read() -> None:
     rig = ScriptedNode(cast(VirtualClock, clock))
     service = exchange_service(rig, Limits(unsent_bytes_per_stream_max=1 << 20))
 
-    def add(server: grpc.aio.Server) -> None:
-        server.add_generic_rpc_handlers((service.handler(),))
-
-    async with serving(add) as address, grpc.aio.insecure_channel(address) as channel:
+    async with serving(service.handlers()) as address, grpc.aio.insecure_channel(address) as channel:
         method: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(
             "/ostraka.v1.Exchange/Exchange"
         )

@@ -6,9 +6,9 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
-import grpc
 import pytest
 
+from ostraka.errors import Status
 from ostraka.v1.access_pb2 import READ, WRITE
 from ostraka.v1.cluster_pb2 import StatusRequest, StatusResponse
 from ostraka.v1.common_pb2 import OVERLOADED, PERMISSION_DENIED, UNAUTHENTICATED
@@ -146,7 +146,7 @@ async def test_the_watch_rpc_sends_no_buffered_event_after_a_revocation(clock: V
         node.set_user("a", may=(WRITE,))
         with pytest.raises(Aborted):
             await anext(responses)
-    assert context.status == grpc.StatusCode.PERMISSION_DENIED
+    assert context.status == Status.PERMISSION_DENIED
 
 
 @virtual_time

@@ -3,11 +3,11 @@
 import asyncio
 from contextlib import suppress
 
-import grpc
 import pytest
 
 from ostraka._protocol.leases import SEARCHED_MAX
 from ostraka._util.clock import next_turn
+from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Actor, Command
 from ostraka.v1.kv_pb2 import TxnRequest
@@ -200,7 +200,7 @@ async def test_invalid_requests_are_rejected(node):
         await failure(node.revoke, 0),
         await failure(node.put, b"z", 0),
     ):
-        assert rejected.status is grpc.StatusCode.INVALID_ARGUMENT
+        assert rejected.status is Status.INVALID_ARGUMENT
 
 
 class User(Caller):
@@ -225,7 +225,7 @@ async def test_a_copy_is_denied_if_another_user_has_its_id_in_that_shard(node):
         puts = [{"leased_put": {"put": {"key": key}, "lease": lease}} for key, lease in ((b"y", 7), (b"z", 8))]
         denied = await failure(node.kv.Txn, TxnRequest(then=puts))
 
-    assert (denied.status, denied.detail.reason) == (grpc.StatusCode.PERMISSION_DENIED, Reason.PERMISSION_DENIED)
+    assert (denied.status, denied.detail.reason) == (Status.PERMISSION_DENIED, Reason.PERMISSION_DENIED)
     assert denied.detail.surely_not_done and node.keys() == []
 
 

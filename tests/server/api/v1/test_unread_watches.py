@@ -1,10 +1,8 @@
 """The events that a Watch RPC has received count toward its backlog until they have been sent."""
 
-from functools import partial
-
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.watch_pb2 import WatchRequest, WatchResponse
-from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
+from ostraka_server.api.grpc.handlers import handlers_of
 from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.base.config import Limits
 from ostraka_server.replica.calls.call import NODE
@@ -19,7 +17,7 @@ VALUE_BYTES = 100_000
 @virtual_time
 async def test_the_batches_of_a_watch_count_until_they_are_sent(clock: VirtualClock) -> None:
     node, port = JsonNode(clock), MemoryPort(clock)
-    port._interceptor.register(partial(add_WatchServicer_to_server, WatchService(node.gateway, Limits(), clock)))
+    port._interceptor.register(handlers_of("ostraka.v1.Watch", WatchService(node.gateway, Limits(), clock)))
     client = await with_closed_streams(port)
     stream = request(client, WatchRequest(key=b"k").SerializeToString(), "/ostraka.v1.Watch/Watch")
     client.grant(stream, 1000)

@@ -46,9 +46,7 @@ def grpc_status(certificates: Certificates, client: Tls) -> int:
 
     async def check() -> int:
         health = Health([], lambda: True)
-        server = new_server(
-            Limits(), lambda each: each.add_generic_rpc_handlers((health.handler(),)), certificates=certificates
-        )
+        server = new_server(Limits(), health.handlers(), certificates=certificates)
         address, transport = (
             listen(server, Address("127.0.0.1", 0), certificates=certificates),
             GrpcTransport(tls=client),

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from ostraka._transport.tls import CertificateError, Tls, client_contexts
-from ostraka_server.base.tls.certificates import Certificates, names_in
+from ostraka_server.base.tls.certificates import Certificates
+from ostraka_server.base.tls.identities import names_in
 from tests.certificates import create_certs
 from tests.e2e.harness import tool
 from tests.server.base.tls.handshakes import handshake

@@ -11,8 +11,9 @@ from ostraka._protocol.certificate_names import NODE_NAME
 from ostraka._transport.tls import client_contexts
 from ostraka._util.clock import SystemWallClock, WallClock
 from ostraka_server.base.tls.certificates import Certificates
-from ostraka_server.base.tls.faults import Expected, why_rejected
+from ostraka_server.base.tls.faults import Expected
 from ostraka_server.base.tls.files import InUse, NodeFiles
+from ostraka_server.base.tls.handshakes import why_rejected
 from ostraka_server.base.tls.node_names import NameCheck
 from tests.certificates import create_certs
 from tests.server.base.tls.listeners import settings

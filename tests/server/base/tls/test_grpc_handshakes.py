@@ -52,7 +52,7 @@ def mutual(certs: Path) -> Tls:
 
 def connects(server_certificates: Certificates, client: Tls) -> bool:
     async def attempt() -> bool:
-        server, transport = new_server(config.Limits(), lambda _: None), grpc_transport.GrpcTransport(tls=client)
+        server, transport = new_server(config.Limits(), {}), grpc_transport.GrpcTransport(tls=client)
         address = listen(server, config.Address("127.0.0.1", 0), certificates=server_certificates)
         await server.start()
         try:

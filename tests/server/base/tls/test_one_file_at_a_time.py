@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 
-import grpc
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -16,6 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from ostraka._transport import TransportError
 from ostraka._transport.grpc import GrpcTransport
 from ostraka._transport.tls import Tls as ClientTls
+from ostraka_server.api.grpc.handlers import Handler
 from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.base.config import Address, Limits, Tls
 from ostraka_server.base.tls import listening
@@ -83,9 +83,7 @@ async def serving(port: str, certificates: Certificates) -> AsyncIterator[int]:
     async def echo(request: bytes, context: object) -> bytes:
         return request
 
-    handlers = {"Echo": grpc.unary_unary_rpc_method_handler(echo)}
-    service = grpc.method_handlers_generic_handler("test.Echo", handlers)
-    server = new_server(Limits(), lambda each: each.add_generic_rpc_handlers((service,)))
+    server = new_server(Limits(), {"/test.Echo/Echo": Handler(echo)})
     address = listen(server, Address(HOST, 0), certificates=certificates)
     await server.start()
     try:

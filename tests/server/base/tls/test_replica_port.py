@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from ostraka_server.base.config import Address
-from ostraka_server.base.tls.certificates import replica_port_problem
+from ostraka_server.base.tls.optional import replica_port_problem
 from tests.certificates import create_certs
 from tests.rigs.node.base import CONFIG
 from tests.server.base.tls.listeners import settings

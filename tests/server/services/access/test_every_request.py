@@ -22,6 +22,7 @@ from ostraka.v1 import access_pb2 as access
 from ostraka.v1.common_pb2 import INVALID, PERMISSION_DENIED, UNAUTHENTICATED
 from ostraka.v1.exchange_pb2 import Command, Error, ExchangeResponse
 from ostraka_server.api.admin.methods import AUDIENCES
+from ostraka_server.api.grpc.handlers import Handlers
 from ostraka_server.api.grpc.interceptor import Interceptor
 from ostraka_server.node.endpoints import MachinePorts
 from ostraka_server.services.access import permissions
@@ -50,19 +51,18 @@ REAL_WAIT_S = 60.0
 @pytest.fixture(scope="module")
 def registered(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     """The paths of the RPCs that a real node registers on all of its gRPC ports."""
-    paths, add = set[str](), Interceptor.add_generic_rpc_handlers
+    paths, add = set[str](), Interceptor.register
 
-    def record(interceptor: Interceptor, services: Iterable[Any]) -> None:
-        services = tuple(services)
-        paths.update(path for service in services for path in service._method_handlers)
-        add(interceptor, services)
+    def record(interceptor: Interceptor, handlers: Handlers) -> None:
+        paths.update(handlers)
+        add(interceptor, handlers)
 
     async def open_ports() -> None:
         node = real_node(tmp_path_factory.mktemp("node"))
         node.stop()
         await node.run(MachinePorts(node))
 
-    with patch.object(Interceptor, "add_generic_rpc_handlers", record):
+    with patch.object(Interceptor, "register", record):
         asyncio.run(open_ports())
     return sorted(paths)
 

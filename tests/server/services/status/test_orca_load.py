@@ -12,7 +12,7 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.load_pb2 import LoadReport
 from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
 from ostraka_server.services.status.node_load import MEASURE_INTERVAL_S, OrcaLoad
-from tests.server.api.grpc.load_reports import METHOD, adding
+from tests.server.api.grpc.load_reports import METHOD, reporting_handlers
 from tests.server.api.loads import SteadyLoad
 from tests.server.api.serving import serving
 from tests.server.services.status.measured_node import Node
@@ -89,7 +89,7 @@ def test_completed_unary_rpcs_are_counted_and_streams_are_not() -> None:
 
     async def call() -> None:
         async with (
-            serving(adding(SteadyLoad()), counter, SteadyLoad()) as address,
+            serving(reporting_handlers(SteadyLoad()), counter, SteadyLoad()) as address,
             grpc.aio.insecure_channel(address) as to,
         ):
             await to.unary_unary(METHOD)(b"")

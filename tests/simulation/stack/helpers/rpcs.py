@@ -10,7 +10,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
-import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
@@ -66,7 +65,7 @@ class Rpc(RpcContext):
     def send(self, request: Message | bytes) -> Rpc:
         """Deliver a request. If the node is paused or busy, the request waits."""
         data = request if isinstance(request, bytes) else request.SerializeToString()
-        parsed = self._handler.request_deserializer(data)
+        parsed = self._handler.parse(data)
         self._process.happen("rpc", lambda: self._requests.put_nowait(parsed))
         return self
 
@@ -104,12 +103,12 @@ class Rpc(RpcContext):
     async def write(self, response: Any) -> None:
         if self._process.alive:
             response_type = self._response_type or type(response)
-            parsed = response_type.FromString(self._handler.response_serializer(response))
+            parsed = response_type.FromString(self._handler.serialize(response))
             self.on_response(parsed)
             self._results.put_nowait(parsed)
         await self.is_reading.wait()
 
-    async def abort(self, code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> NoReturn:
+    async def abort(self, code: Status, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> NoReturn:
         if self._process.alive:
             self._code, self._end = code, error_of(code, message, metadata)
         raise Aborted
@@ -120,11 +119,11 @@ class Rpc(RpcContext):
 
     async def _serve(self) -> None:
         handler = self._handler
-        behavior = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
+        behavior = handler.run
         if self._metered is not None:
             behavior = partial(self._metered, behavior)
         with suppress(Aborted):
-            request = self._stream() if handler.request_streaming else await self.read()
+            request = self._stream() if handler.streams_requests else await self.read()
             result = behavior(request, self)
             if inspect.isasyncgen(result):
                 async for response in result:

@@ -8,10 +8,9 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random
-from types import SimpleNamespace
 from typing import Any, cast
 
-from ostraka_server.api.etcd.grpc_port import CONVENTIONS, services_of
+from ostraka_server.api.etcd.grpc_port import CONVENTIONS, etcd_handlers
 from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
 from ostraka_server.base.config import Config
 from ostraka_server.node.etcd_ports import etcd_api
@@ -326,7 +325,7 @@ class Host:
 
     def start_exchange(self, context: ExchangeContext) -> asyncio.Task[None]:
         method = "/ostraka.v1.Exchange/Exchange"
-        handler = self.up.handler(method).stream_stream
+        handler = self.up.handler(method).run
         return asyncio.create_task(serve_metered(self.up.unsent, method, handler, None, cast(Any, context)))
 
     def start_unary(self, method: str, request: bytes, context: UnaryContext) -> asyncio.Task[None]:
@@ -356,12 +355,12 @@ class Life:
         rpcs_max = host.config.limits.requests_allowed
         self.unsent = UnsentResponses(host.config.limits.unsent_bytes_max, process.clock)
         self._interceptor = Interceptor(rpcs_max, process.clock, RpcStats(), guard=self.node.guard, unsent=self.unsent)
-        self.node.services.add_to(cast(Any, self._interceptor))
+        self._interceptor.register(self.node.services.handlers())
         self._etcd_interceptor = Interceptor(
             rpcs_max, process.clock, RpcStats(), guard=self.node.guard, conventions=CONVENTIONS
         )
         if host.config.listen_etcd is not None:
-            self._etcd_interceptor.add_generic_rpc_handlers(services_of(process.call(etcd_api, self.node)))
+            self._etcd_interceptor.register(etcd_handlers(process.call(etcd_api, self.node)))
 
         self.older_release = host.older_release
         if self.older_release:
@@ -405,8 +404,7 @@ class Life:
 
     def handler(self, method: str) -> Any:
         """Return the handler that the node's gRPC server would call for the RPC with this path."""
-        details = cast(Any, SimpleNamespace(method=method, invocation_metadata=()))
-        handler = self._interceptor.service(details) or self._etcd_interceptor.service(details)
+        handler = self._interceptor.find(method) or self._etcd_interceptor.find(method)
         assert handler is not None, f"the node does not serve {method}"
         return handler
 
@@ -416,10 +414,10 @@ class Life:
             return context.finish(b"")
         handler = self.handler(method)
         try:
-            response = await handler.unary_unary(handler.request_deserializer(request), context)
+            response = await handler.run(handler.parse(request), context)
         except Aborted:
             return
-        context.finish(handler.response_serializer(response))
+        context.finish(handler.serialize(response))
 
     def free_memory(self) -> None:
         """Free the memory of the dead process."""

@@ -9,12 +9,11 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import grpc
-
 from ostraka._transport import TransportError, http2
 from ostraka._transport.frames_pb2 import ExchangeRequest, ExchangeResponse
 from ostraka.errors import Status, to_wire
 from ostraka.v1.exchange_pb2 import Error
+from ostraka_server.api.grpc.context import RpcAborted
 from ostraka_server.api.grpc.interceptor import lenient
 from tests.simulation.stack.simulator.process import Process, resolve
 from tests.simulation.stack.simulator.tcp import Line
@@ -53,11 +52,11 @@ class Credentials(NamedTuple):
 
 
 class RpcContext:
-    """The part of a `grpc.aio.ServicerContext` that describes the caller and the status of an RPC."""
+    """The part of a `Context` that describes the caller and the status of an RPC."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
-        self._code: grpc.StatusCode | None = None
+        self._code: Status | None = None
 
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
         token = self._credentials.token
@@ -74,7 +73,7 @@ class RpcContext:
     def peer(self) -> str:
         return f"ipv4:127.0.0.1:{self._credentials.port}"
 
-    def code(self) -> grpc.StatusCode | None:
+    def code(self) -> Status | None:
         return self._code
 
     def time_remaining(self) -> float | None:
@@ -282,13 +281,13 @@ class Connection:
         self._to.send(what, data, arrive)
 
 
-class Aborted(grpc.aio.AbortError):
+class Aborted(RpcAborted):
     """The exception that `abort` raises in a handler."""
 
 
-def error_of(code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]]) -> Error:
+def error_of(code: Status, message: str, metadata: Iterable[tuple[str, bytes]]) -> Error:
     """Return the error that a client receives when a handler calls `abort` with these arguments."""
-    error = Error(code=code.value[0], message=message)
+    error = Error(code=code.value, message=message)
     for _, detail in metadata:
         error.detail.MergeFromString(detail)
     return error
@@ -341,7 +340,7 @@ class ExchangeContext(RpcContext):
         self.unread_bytes -= size
         self._window_open.set()
 
-    async def abort(self, code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> None:
+    async def abort(self, code: Status, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> None:
         self._code, self._error = code, error_of(code, message, metadata)
         raise Aborted
 
@@ -376,7 +375,7 @@ class UnaryContext(RpcContext):
     def time_remaining(self) -> float:
         return self._timeout
 
-    async def abort(self, code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> None:
+    async def abort(self, code: Status, message: str, metadata: Iterable[tuple[str, bytes]] = ()) -> None:
         self._code = code
         self.finish(error_of(code, message, metadata))
         raise Aborted

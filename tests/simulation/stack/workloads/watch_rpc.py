@@ -5,18 +5,16 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from typing import Any, NoReturn, cast
 
-from grpc import StatusCode
-
 from ostraka._aio.watches.delivery import events_of
 from ostraka._protocol.feed.feed import Batch, InitialPage
 from ostraka._protocol.position import Position
 from ostraka._protocol.values import Event
-from ostraka.errors import Compacted, OstrakaError, ServerFault
+from ostraka.errors import Compacted, OstrakaError, ServerFault, Status
 from ostraka.v1.watch_pb2 import WatchRequest, WatchResponse
 from tests.simulation.stack.checkers.watches import Watched
 from tests.simulation.stack.simulator.host import Host
 
-_RESUMABLE = StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.FAILED_PRECONDITION
+_RESUMABLE = Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED, Status.FAILED_PRECONDITION
 """The last one is for a cluster whose feature level has no watches yet."""
 
 
@@ -52,11 +50,11 @@ class WatchRpc:
     def close(self) -> None:
         self._task.cancel()
 
-    async def abort(self, code: StatusCode, details: str = "", trailing_metadata: object = ()) -> NoReturn:
+    async def abort(self, code: Status, details: str = "", trailing_metadata: object = ()) -> NoReturn:
         # An overloaded node may reject a new watch like any other request, but must not end a running one.
-        is_rejected = code is StatusCode.RESOURCE_EXHAUSTED and not self._has_begun
+        is_rejected = code is Status.RESOURCE_EXHAUSTED and not self._has_begun
         if code not in _RESUMABLE and not is_rejected:
-            is_compacted = code is StatusCode.OUT_OF_RANGE and "compacted" in details
+            is_compacted = code is Status.OUT_OF_RANGE and "compacted" in details
             self.error = Compacted(details) if is_compacted else ServerFault(f"{code}: {details}")
         raise _Aborted
 

@@ -3,8 +3,7 @@
 import zlib
 from typing import Final
 
-from grpc import StatusCode
-
+from ostraka.errors import Status
 from ostraka_server.api.grpc.builtin.wire import RpcFailure
 
 STEP_INPUT_BYTES: Final = 8 << 10
@@ -39,7 +38,7 @@ class Inflater:
         try:
             piece = self._zlib.decompress(given, STEP_OUTPUT_BYTES)
         except zlib.error as error:
-            raise RpcFailure(StatusCode.INTERNAL, f"the request cannot be decompressed: {error}") from None
+            raise RpcFailure(Status.INTERNAL, f"the request cannot be decompressed: {error}") from None
 
         self.output += piece
         consumed_bytes = len(given) - len(self._zlib.unconsumed_tail)
@@ -49,4 +48,4 @@ class Inflater:
         has_trailing_data = self.is_done and (self._rest or self._zlib.unused_data)
         is_truncated = not self.is_done and not given and not piece
         if has_trailing_data or is_truncated:
-            raise RpcFailure(StatusCode.INTERNAL, "the compressed request is truncated, or is followed by other data")
+            raise RpcFailure(Status.INTERNAL, "the compressed request is truncated, or is followed by other data")

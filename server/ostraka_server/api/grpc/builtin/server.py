@@ -6,18 +6,18 @@ import socket
 import ssl
 from collections.abc import Coroutine
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
-
-import grpc
 
 from ostraka._transport.tls import MadeOfFiles
 from ostraka._util.clock import Clock
 from ostraka._util.waiting import within
+from ostraka.errors import Status
 from ostraka_server.api.capacity import OPERATOR_METHODS, SPARE_CONNECTIONS, ConnectionQuota
 from ostraka_server.api.grpc.builtin.connection import GrpcConnection
 from ostraka_server.api.grpc.builtin.guest import Guest
 from ostraka_server.api.grpc.builtin.wire import RpcFailure
+from ostraka_server.api.grpc.handlers import Handler
 from ostraka_server.api.grpc.interceptor import Interceptor
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX, METADATA_BYTES_MAX, PING_INTERVAL_MIN_MS, RpcPolicy
 from ostraka_server.api.http2.protocol import Http2Settings
@@ -26,7 +26,9 @@ from ostraka_server.base.config import Address, Limits
 from ostraka_server.base.flow.budget import IterationBudget
 from ostraka_server.base.logging_setup import LogLimiter, fields
 from ostraka_server.base.tls import listening
-from ostraka_server.base.tls.certificates import Certificates
+
+if TYPE_CHECKING:
+    from ostraka_server.base.tls.certificates import Certificates
 
 ITERATION_COST_MAX: Final = 1024
 """The cost of the input that all connections together may have in one iteration. `http2/protocol.py` defines costs."""
@@ -54,13 +56,6 @@ CLEANUP_S: Final = 1.0
 """How long a server that stops waits for the handlers that it has cancelled."""
 
 log = logging.getLogger("ostraka.node")
-
-
-class _CallDetails(NamedTuple):
-    """The `grpc.HandlerCallDetails` with which the services are asked for a method."""
-
-    method: str
-    invocation_metadata: tuple[()] = ()
 
 
 class BuiltinServer:
@@ -107,7 +102,7 @@ class BuiltinServer:
         self._quota = ConnectionQuota(limits.connections_allowed, files) if guest is None else guest.quota
         self._serves_operators = False
         """Whether the port has administrative RPCs. Only then does it accept `spare` connections."""
-        self._handlers: dict[bytes, Any] = {}
+        self._handlers: dict[bytes, Handler] = {}
         self._sockets: dict[socket.socket, MadeOfFiles[ssl.SSLContext] | None] = {}
         """The listening sockets, each with the source of its TLS contexts if it uses TLS."""
         self._connections: set[GrpcConnection] = set()
@@ -129,7 +124,7 @@ class BuiltinServer:
 
     async def start(self) -> None:
         """Begin to serve the bound ports."""
-        self._serves_operators = any(self._find_handler(method) for method in OPERATOR_METHODS)
+        self._serves_operators = any(self.interceptor.find(method) for method in OPERATOR_METHODS)
         for listener in self._sockets:
             self._resume_accepting(listener)
 
@@ -157,13 +152,13 @@ class BuiltinServer:
         """Return a number that grows whenever the server is at its limit of connections."""
         return self._quota.rejected
 
-    def handler_of(self, path: bytes) -> Any:
-        """Return the `grpc.RpcMethodHandler` of a method. Raises RpcFailure."""
+    def handler_of(self, path: bytes) -> Handler:
+        """Return the handler of a method. Raises RpcFailure."""
         handler = self._handlers.get(path)
         if handler is None:
-            handler = self._find_handler(path.decode("latin-1"))
+            handler = self.interceptor.find(path.decode("latin-1"))
             if handler is None:
-                raise RpcFailure(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+                raise RpcFailure(Status.UNIMPLEMENTED, "Method not found!")
             self._handlers[path] = handler
         return handler
 
@@ -205,10 +200,6 @@ class BuiltinServer:
         self._connections.discard(connection)
         if not self._connections:
             self._has_no_connections.set()
-
-    def _find_handler(self, method: str) -> Any:
-        details: Any = _CallDetails(method)
-        return self.interceptor.service(details)
 
     def _resume_accepting(self, listener: socket.socket) -> None:
         if listener in self._sockets:

@@ -6,8 +6,7 @@ import struct
 from typing import Final
 from urllib.parse import quote
 
-from grpc import StatusCode
-
+from ostraka.errors import Status
 from ostraka_server.api.grpc.context import Metadata
 from ostraka_server.api.http2.frames import Headers, header_block
 
@@ -40,7 +39,7 @@ _RESERVED: Final = {b"te", b"content-type", b"grpc-timeout", b"grpc-encoding", b
 class RpcFailure(Exception):
     """The engine ends an RPC with this status. `http_status` is for requests that are not gRPC at all."""
 
-    def __init__(self, code: StatusCode, details: str, http_status: int = 200) -> None:
+    def __init__(self, code: Status, details: str, http_status: int = 200) -> None:
         super().__init__(details)
         self.code = code
         self.details = details
@@ -87,9 +86,9 @@ def encoded(metadata: Metadata) -> bytes:
     )
 
 
-def trailers(code: StatusCode, details: str, metadata: Metadata) -> bytes:
+def trailers(code: Status, details: str, metadata: Metadata) -> bytes:
     """Return the block of headers that ends an RPC."""
-    status: list[tuple[str, str | bytes]] = [("grpc-status", str(code.value[0]))]
+    status: list[tuple[str, str | bytes]] = [("grpc-status", str(code.value))]
     if details:
         status.append(("grpc-message", _escaped(details)))
     return encoded((*status, *metadata))

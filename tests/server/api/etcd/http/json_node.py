@@ -19,7 +19,7 @@ from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.http.server import HttpServer
 from ostraka_server.api.http.shared_port import SharedHttpServer
 from ostraka_server.base.config import Address, Config, Etcd, Limits
-from ostraka_server.base.tls.node_names import Check
+from ostraka_server.base.tls.identities import Check
 from ostraka_server.rules.membership.directory import Directory, NodeRecord
 from ostraka_server.rules.membership.notices import NoticeBoard
 from ostraka_server.rules.membership.roster import Roster

@@ -39,9 +39,9 @@ async def serving(
 ) -> AsyncIterator[tuple[JsonNode, Address]]:
     node = JsonNode(BootClock(), limits)
     guest = node.new_guest(None if certificates is None else certificates.check_client)
-    add = Service(node.clock).add_to
+    handlers = Service(node.clock).handlers()
     policy = native_policy(Limits())._replace(handshake_timeout_ms=HOUR_MS, ping_after_ms=HOUR_MS)
-    server = new_server(limits or Limits(), add, policy=policy, certificates=certificates, guest=guest)
+    server = new_server(limits or Limits(), handlers, policy=policy, certificates=certificates, guest=guest)
     address = listen(server, Address("127.0.0.1", 0), certificates=certificates)
     await server.start()
     try:

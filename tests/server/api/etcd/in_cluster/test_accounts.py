@@ -56,7 +56,7 @@ def cheap_hashes(monkeypatch: pytest.MonkeyPatch) -> None:
 async def auth(host: Host, name: str, credentials: Credentials = ANONYMOUS, /, **fields: Any) -> Any:
     """Call a method of the Auth service with these fields in its request."""
     path = f"/etcdserverpb.Auth/{name}"
-    kind = type(host.up.handler(path).request_deserializer(b""))
+    kind = type(host.up.handler(path).parse(b""))
     return await call(host, path, kind(**fields), credentials)
 
 
@@ -102,7 +102,7 @@ def mode_of(host: Host) -> int:
 
 
 async def lease_call(host: Host, name: str, credentials: Credentials, lease: int, **fields: Any) -> Any:
-    kind = type(host.up.handler(f"/etcdserverpb.Lease/{name}").request_deserializer(b""))
+    kind = type(host.up.handler(f"/etcdserverpb.Lease/{name}").parse(b""))
     return await etcd_call(host, f"Lease/{name}", kind(ID=lease, **fields), credentials)
 
 

@@ -3,11 +3,11 @@
 import logging
 from typing import Any
 
-import grpc
 import pytest
 
 from ostraka.errors import Status
 from ostraka_server.api.grpc.builtin import connection
+from ostraka_server.api.grpc.handlers import Handler
 from ostraka_server.api.grpc.policy import DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS
 from ostraka_server.base.config import Limits
 from ostraka_server.replica.calls.unsent import STALLED_S, WRITE_TIMEOUT_MS, Delay, Ending
@@ -39,8 +39,7 @@ def add_renewals(port: MemoryPort) -> list[bytes]:
         renewed.append(body)
         return body
 
-    methods = {"Renew": grpc.unary_unary_rpc_method_handler(renew)}
-    port._interceptor.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("t.Lease", methods)])
+    port._interceptor.register({"/t.Lease/Renew": Handler(renew)})
     return renewed
 
 
