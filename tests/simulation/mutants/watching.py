@@ -116,7 +116,7 @@ def position_ahead_of_consumer() -> Patches:
         if found is None or self._current is None:
             return found
         batch, _ = self._current
-        return Position(batch.applied_to(self._cursor).wire())  # type: ignore[union-attr]
+        return Position(batch.applied_to(self._cursor).wire())
 
     return [patch.object(Delivery, "position", property(position))]
 
