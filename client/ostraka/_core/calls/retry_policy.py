@@ -187,5 +187,5 @@ class RetryPolicy:
         reasons = self._nodes.unreachable
         if reasons:
             self._has_warned = True
-            text = "%s; trying for %.3g s more. `ostraka dev` starts a cluster on this machine"
-            _logger.warning(text, no_node(reasons), remaining_s)
+            hint = "" if self._connections.has_heard else ". `ostraka dev` starts a cluster on this machine"
+            _logger.warning("%s; trying for %.3g s more%s", no_node(reasons), remaining_s, hint)

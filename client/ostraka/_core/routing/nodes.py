@@ -295,15 +295,20 @@ class Nodes:
             self._ejections[address] = ejection
             self._ejection_counts[address] = self._ejection_counts.get(address, 0) + 1
             self._update_candidates()
-        if (ejection.why, ejection.is_reachable) != (why, reachable):
-            ejection.why = why
-            ejection.is_reachable = reachable
-            self._update_candidates()
+        self.update_ejection(address, why, reachable=reachable)
 
         if ejection.until <= now:  # Many calls that fail together count as one failure.
             ejection.failures += 1
             ejection.until = now + EJECTION.pause_s(ejection.failures, self._rng)
             ejection.is_probe_in_flight = False
+
+    def update_ejection(self, address: str, why: str, *, reachable: bool) -> None:
+        """Record the latest failure of an endpoint if it is ejected. This does not postpone its next probe."""
+        ejection = self._ejections.get(address)
+        if ejection is not None and (ejection.why, ejection.is_reachable) != (why, reachable):
+            ejection.why = why
+            ejection.is_reachable = reachable
+            self._update_candidates()
 
     def eject_if_silent(self, endpoint: Endpoint, now: float) -> None:
         """Exclude an endpoint from calls if it has stopped responding while other endpoints still respond.

@@ -141,6 +141,15 @@ def test_a_node_without_a_leader_loses_its_preference() -> None:
     assert len(set(picks(router, 3))) == 3
 
 
+def test_a_restarted_node_that_lacks_a_leader_is_reachable_but_stays_ejected() -> None:
+    router = router_with_layout(shard(1, b"", b"m", 1), shard(2, b"m", b"", 2))
+    for address in ("a1:1", "a2:1", "a3:1"):
+        after(router, LOST, address)
+    assert router.nodes.unreachable
+    router.after_failure(NO_LEADER, "a1:1", None, write=False, attempt=1, now=0.0)
+    assert not router.nodes.unreachable and router.nodes.is_ejected("a1:1")
+
+
 def test_the_retry_delay_of_an_overloaded_node_is_respected() -> None:
     router = router_with_layout()
     busy = to_wire(Status.RESOURCE_EXHAUSTED, "", reason=pb.OVERLOADED, surely_not_done=True, retry_after_ms=400)
