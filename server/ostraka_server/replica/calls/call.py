@@ -212,11 +212,15 @@ class Call:
         self.waits_until = min(self.deadline, since + seconds)
 
     def expire(self, now: float) -> None:
-        """Fail the call if it has waited too long for the leader. The call must not have had any effect yet."""
+        """Fail the call if its deadline has passed. The call must not have had any effect yet."""
         if self.deadline <= now:
             self.respond(errors.deadline(surely_not_done=True))
-        elif self.waits_until <= now:
-            self.respond(errors.no_read_index())
+
+    def expire_wait(self, now: float, shard: int) -> None:
+        """Like `expire`, but also fail the call if it has waited too long for the leader of `shard`."""
+        self.expire(now)
+        if self.waits_until <= now:
+            self.respond(errors.no_read_index(shard))
 
     def before_reply(self, callback: Callable[[], None]) -> None:
         """Run `callback` when the call ends, wherever it is waiting then, and before its caller gets the reply."""

@@ -208,10 +208,10 @@ def no_leader(shard: int) -> Reply:
     )
 
 
-def no_read_index() -> Reply:
+def no_read_index(shard: int) -> Reply:
     """Build the error for a read for which this node cannot get a read index from the shard's leader."""
     return Condition.NO_READ_INDEX.reply(
-        "this node cannot confirm with the shard's leader that its data is current, and may be partitioned "
+        f"this node cannot confirm with the leader of shard {shard} that its data is current, and may be partitioned "
         "from it: send the request to another node"
     )
 
@@ -286,11 +286,11 @@ def split_cannot_flush(node: str) -> Reply:
     )
 
 
-def still_claimed() -> Reply:
+def still_claimed(shard: int) -> Reply:
     """Build the error for a read that has waited too long for a cross-shard transaction to finish."""
     return Condition.STILL_CLAIMED.reply(
-        "an unfinished cross-shard transaction holds keys that this request reads, and one of its shards may "
-        "have no leader: try again, and check `ostraka txns`"
+        f"an unfinished cross-shard transaction holds keys of shard {shard} that this request reads, and one of its "
+        "shards may be slow or have no leader: try again, and check `ostraka txns`"
     )
 
 

@@ -110,7 +110,7 @@ class ReplyBuilder:
         """Create a builder. The headers have the logical time of `replica`, if there is one."""
         self._replica = replica
         self.cluster = cluster
-        self._shard = shard
+        self.shard = shard
         self._node = node
         self._range_bytes_max = range_bytes_max
         self.context = ReadContext(range_bytes_max, present)
@@ -119,7 +119,7 @@ class ReplyBuilder:
         """Return a copy that has the logical time of a replica for its headers, and the clocks of its node."""
         return ReplyBuilder(
             cluster=self.cluster,
-            shard=self._shard,
+            shard=self.shard,
             node=self._node,
             range_bytes_max=self._range_bytes_max,
             replica=replica,
@@ -265,7 +265,7 @@ class ReplyBuilder:
 
     def _fill_header(self, header: ResponseHeader, ballot_round: int, revision: int) -> None:
         header.cluster = self.cluster
-        header.shard = self._shard
+        header.shard = self.shard
         header.node = self._node
         header.ballot_round = ballot_round
         header.revision = revision

@@ -93,7 +93,7 @@ class Group:
         self._replies = replies.dated_by(self.applier, self.present)
         self.proposer = Proposer(replica, self.applier, clock, shared.wall, shared.running_clock, host.wake)
         self.read_index = ReadIndex(
-            replica, first_nonce, host.send, clock, lambda other: shared.round_trip_to(names.get(other, ""))
+            shard, replica, first_nonce, host.send, clock, lambda other: shared.round_trip_to(names.get(other, ""))
         )
         self.calls = GroupCalls(
             shard=shard,

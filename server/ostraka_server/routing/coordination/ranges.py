@@ -152,8 +152,9 @@ async def merge_range(scatter: Scatter) -> Reply:
 def _needs_snapshot(request: RangeRequest) -> bool:
     """Return whether a read has yet to choose its revisions, allows no stale data, and has keys to read."""
     has_chosen = request.HasField("position") or request.revision
-    # A watch or a cache asks for the current revisions in this way, and follows each part with a request of its own.
-    wants_only_revisions = request.count_only and request.without_count and not request.at_unix_ms
+    # An unordered watch asks for the current revisions in this way, and follows each part with a request of its own.
+    is_count_of_nothing = request.count_only and request.without_count
+    wants_only_revisions = is_count_of_nothing and not (request.at_unix_ms or request.takes_ahead)
     is_empty = request.key == request.range_end != FROM_KEY_ON
     return request.strength == LINEARIZABLE and not (
         has_chosen or request.unconfirmed or wants_only_revisions or is_empty

@@ -549,7 +549,7 @@ class Gateway:
         # fail immediately with NO_LEADER, and its client would avoid a healthy node.
         if call.spec is CHANGES and call.waits_until <= now:
             call.limit_wait(now, self._leader_wait_s)
-        call.expire(now)
+        call.expire_wait(now, SHARDS.get(group, group))
         if group == SYSTEM_GROUP:  # Calls to the system group cannot be routed by key.
             call.respond(errors.no_leader(SHARDS[group]))
         if call.is_done:
@@ -682,9 +682,13 @@ class Gateway:
             self._resume(call)
 
     def _resume(self, call: Call) -> None:
-        call.expire(self._clock.now())
+        target = self._locate(call)
+        if isinstance(target, int):
+            call.expire_wait(self._clock.now(), SHARDS.get(target, target))
+        else:
+            call.expire(self._clock.now())
         if not call.is_done:
-            self._pace(call, self._locate(call))
+            self._pace(call, target)
 
 
 def _locate_coordinator(call: Call, layout: Layout) -> int:

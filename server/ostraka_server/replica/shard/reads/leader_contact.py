@@ -3,7 +3,8 @@
 The gateway limits the wait of a read that its client could send to another node (`Call.waits_until`), because this node
 may be partitioned. If the links or the nodes are merely slow, the read would be just as slow at the next node, and
 would never finish. A read that needs the current state therefore keeps waiting while the replica hears its leader, for
-up to an election timeout. That is the time for which the cluster itself tolerates a slow leader.
+up to an election timeout. That is the time for which the cluster itself tolerates a slow leader. A part of a
+snapshot waits longer for a transaction (`waits/claim_waits.py`).
 """
 
 from math import inf
@@ -18,12 +19,15 @@ That is less than an election timeout, so no read is kept from a new leader.
 """
 
 
-def extend_wait(replica: Replica, call: Call) -> float:
-    """Postpone `waits_until` of a read as far as the latest contact with the leader allows, and return it."""
+def extend_wait(replica: Replica, call: Call, limit_s: float = 0.0) -> float:
+    """Postpone `waits_until` of a read as far as the latest contact with the leader allows, and return it.
+
+    The whole wait lasts for at most an election timeout, or `limit_s` if that is longer.
+    """
     if not call.is_local_read:
         config = replica.config
         hears_leader_until = _last_contact(replica) + SILENT_HEARTBEATS * config.idle_heartbeat_s
-        until = min(hears_leader_until, call.waits_since + config.election_timeout_s, call.deadline)
+        until = min(hears_leader_until, call.waits_since + max(config.election_timeout_s, limit_s), call.deadline)
         call.waits_until = max(call.waits_until, until)
     return call.waits_until
 

@@ -221,9 +221,12 @@ class PendingReads:
         first_number: int = 1,
         on_queued: Callable[[], None] = lambda: None,
         extend: Callable[[Call], float] | None = None,
+        shard: int = 0,
     ) -> None:
         self._on_queued = on_queued
-        self._calls = DeadlineQueue[int](clock, phase=Phase.CONSENSUS, extend=extend)
+        self._calls = DeadlineQueue[int](
+            clock, lambda call: call.expire_wait(clock.now(), shard), phase=Phase.CONSENSUS, extend=extend
+        )
         self._next_number = first_number
         self._requested_at: dict[int, float] = {}
         """The start time of each unconfirmed request, by its number."""
@@ -328,6 +331,7 @@ class ReadIndex:
 
     def __init__(
         self,
+        shard: int,
         replica: Replica,
         first_nonce: int,
         send: Callable[[ReplicaId, ReadIndexMessage], None],
@@ -341,7 +345,7 @@ class ReadIndex:
         """
         self.duty = Duty("read index", self._has_work, lambda: self.deadline)
         """Announced while `step` has work."""
-        self.pending = PendingReads(clock, first_nonce, self.duty.announce, partial(extend_wait, replica))
+        self.pending = PendingReads(clock, first_nonce, self.duty.announce, partial(extend_wait, replica), shard)
         self._replica = replica
         self._send = send
         self._round_trip_to = round_trip_to

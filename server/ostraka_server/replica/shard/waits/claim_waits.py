@@ -53,6 +53,13 @@ BATCH_WAIT_S = 0.25
 That normally takes a few milliseconds, and longer only if a shard of the transaction has no leader.
 """
 
+CUT_WAIT_SHARE = 0.9
+"""The share of its timeout for which one shard's part of a snapshot may wait while the replica hears its leader.
+
+If the part fails, the whole snapshot starts again and meets newer transactions, so it would never end while slow ones
+overlap. The rest of the timeout lets the client receive an error that names the cause.
+"""
+
 ABORTS_KEPT = 256
 """The number of recently aborted transaction attempts that a group remembers.
 
@@ -76,6 +83,7 @@ class ClaimWaits:
     def __init__(
         self,
         clock: Clock,
+        shard: int,
         replica: Replica,
         writes: PendingWrites,
         *,
@@ -88,6 +96,7 @@ class ClaimWaits:
         `wake` when `take_unblocked` should be called.
         """
         self._clock = clock
+        self._shard = shard
         self._replica = replica
         self._writes = writes
         self._on_blocked = on_blocked
@@ -291,7 +300,10 @@ class ClaimWaits:
 
     def _extend(self, call: Call) -> float:
         """Return until when a call may still wait. A batch may not, because it would delay its unrelated requests."""
-        return extend_wait(self._replica, call) if call.size == 1 else -inf
+        if call.size > 1:
+            return -inf
+        limit_s = CUT_WAIT_SHARE * (call.deadline - call.waits_since) if call.spec is CUT else 0.0
+        return extend_wait(self._replica, call, limit_s)
 
     def _on_timeout(self, call: Call) -> None:
         if call.deadline <= self._clock.now():
@@ -299,7 +311,7 @@ class ClaimWaits:
         elif call.size > 1:
             call.respond(errors.batch_blocked())
         else:
-            call.respond(errors.still_claimed())
+            call.respond(errors.still_claimed(self._shard))
 
     def _record_abort(self, name: bytes) -> None:
         """Remember that an attempt was aborted, and reject its waiting stage."""

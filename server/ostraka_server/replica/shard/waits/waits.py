@@ -54,7 +54,9 @@ class Waits:
         self._replies = replies
         self._clock = clock
         self._reroute = reroute
-        self._claims = ClaimWaits(clock, replica, proposer.writes, on_blocked=self._on_blocked, wake=wake)
+        self._claims = ClaimWaits(
+            clock, replies.shard, replica, proposer.writes, on_blocked=self._on_blocked, wake=wake
+        )
         self.reservations = Reservations(replica, applier, proposer, replies, reserved_memory, clock, wake)
         self._locks = LockWaits(clock, self._lease_reply)
         self._lease_clock = LeaseClock(replica.config.election_timeout_s, self._has_leases)

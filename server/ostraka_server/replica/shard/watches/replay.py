@@ -58,7 +58,7 @@ class Replay:
         if self._started is None or self._started.machine is not machine:  # A snapshot may have replaced the machine.
             if required_revision(request) > machine.revision:
                 # The replica has lost its state, and has replaced it with an older snapshot.
-                return errors.no_read_index()
+                return errors.no_read_index(self._replies.shard)
             query = query_of(request, machine)
             self._started = _StartedScan(machine, query, self._replies.scan_changes(query, machine))
 

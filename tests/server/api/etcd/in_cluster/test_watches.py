@@ -388,7 +388,7 @@ def test_a_node_that_restarts_or_lags_does_not_report_that_there_is_no_leader(mo
             assert (stream.error.code, cluster.now < deadline) == (Status.UNAVAILABLE, True)
             assert stream.error.message != Known.NO_LEADER.message
             assert not any(each.canceled for each in stream.responses)
-        monkeypatch.setattr(host.up.gateway, "submit", lambda _, __, on_reply, **___: on_reply(no_read_index()))
+        monkeypatch.setattr(host.up.gateway, "submit", lambda _, __, on_reply, **___: on_reply(no_read_index(1)))
         stream.send(progress_request={})
         await stream.until(lambda: stream.error)
         assert stream.error.message == Known.TIMED_OUT.message
