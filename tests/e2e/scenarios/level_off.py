@@ -28,7 +28,7 @@ VALUE = bytes(50_000)
 VALUES_IN_FLIGHT = 8
 TIMEOUT_S = 60.0
 
-# These figures are from docs/operate/capacity.md and docs/reference/limits.md.
+# These figures are from docs/operate/capacity.md and docs/reference/limits.md, which allows 30 MiB more memory.
 MEMORY_MIB_MAX = 955
 EXTRA_SEGMENTS = 2
 WRITE_AHEAD_MIB = 128
