@@ -21,9 +21,9 @@ def test_a_batch_of_gets_ends_after_a_number_of_keys_even_if_none_exists(monkeyp
     assert (page.count, page.more, len(page.kvs)) == (2, False, 1)
 
 
-@pytest.mark.parametrize("limit", ["KEYS_PER_LISTING_MAX", "BYTES_PER_LISTING_MAX"])
-def test_a_page_of_leases_ends_early_if_they_have_many_keys(monkeypatch, limit):
-    monkeypatch.setattr(lease_responses, limit, 2)
+@pytest.mark.parametrize(("limit", "value"), [("KEYS_PER_LISTING_MAX", 2), ("BYTES_PER_LISTING_MAX", 4)])
+def test_a_page_of_leases_ends_early_if_they_have_many_keys(monkeypatch, limit, value):
+    monkeypatch.setattr(lease_responses, limit, value)  # Each lease has a key and a home of one byte each.
     replica = Replica()
     for lease in (1, 2, 3):
         replica.apply(grant(lease), leased(b"%d" % lease, lease))
