@@ -114,7 +114,9 @@ def test_a_watch_that_does_not_order_its_shards_is_detected():
     async def scenario(cluster):
         await two_shards(cluster)
         with patch.object(Client, "watch", partialmethod(Client.watch, ordered=False)):
-            assert await Run(cluster, 10.0) == {"order": "violated"}
+            found = await Run(cluster, 10.0)
+        # The violation ends the run, which may leave another guarantee without enough evidence.
+        assert [name for name, result in found.items() if result == "violated"] == ["order"]
 
     run(scenario)
 
