@@ -194,7 +194,7 @@ class Cluster:
         """An SDK client that knows all nodes."""
         return Client(self.endpoints, timeout=timeout, ca=self.ca, **options)
 
-    async def until_ready(self, client: Client) -> None:
+    async def until_ready(self, client: Client, seconds: float = READY_SECONDS_MAX) -> None:
         """Wait until every node is ready and all agree on the leader. Raises AssertionError on an exit or timeout.
 
         The first call also forms the cluster, if its nodes wait for that.
@@ -208,7 +208,7 @@ class Cluster:
             leaders = {await self._leader_seen_by(member, client) for member in self}
             return len(leaders) == 1 and None not in leaders
 
-        await until(agreed, "all nodes ready, with one leader")
+        await until(agreed, "all nodes ready, with one leader", seconds)
         self._has_been_ready = True
 
     async def leader(self, client: Client) -> Member:

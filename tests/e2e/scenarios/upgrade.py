@@ -28,6 +28,8 @@ from tests.upgrade import releases
 TODAY = ()
 """The command prefix that runs today's code."""
 REFUSED = 4
+CATCH_UP_SECONDS_MAX = 120.0
+"""A restarted node may need a snapshot of every shard, and each snapshot starts a process that verifies it."""
 SHORT_LOG = "\n[log]\nretain_entries = 20\n[store]\nflush_interval_ms = 500\n"
 FEATURES = {"append", "transfer", "lease", "lock", "read_position", "split"}
 
@@ -193,7 +195,7 @@ class _MixedCluster:
     async def _start(self, member, release):
         self._runs[member.name] = release
         member.start()
-        await self._cluster.until_ready(self._client)
+        await self._cluster.until_ready(self._client, CATCH_UP_SECONDS_MAX)
 
     def snapshots(self):
         """Return the number of snapshots installed so far."""
