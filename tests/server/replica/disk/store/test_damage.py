@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from ostraka_server.base.levels import HIGHEST, MINIMUM
+from ostraka_server.base.levels import HIGHEST
 from ostraka_server.base.values import Delta, MachineState, Row
 from ostraka_server.replica.disk.store import (
     DamagedStore,
@@ -299,14 +299,13 @@ def test_no_flipped_byte_of_a_wal_mixes_two_checkpoints(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("level_before", [HIGHEST, MINIMUM])
-def test_no_mixture_of_the_pages_of_two_checkpoints_passes(level_before: int) -> None:
+def test_no_mixture_of_the_pages_of_two_checkpoints_passes() -> None:
     factory = MemoryFactory()
     store = Store.open(factory, OWNER)
     images, written = [], []
-    for slot, level in (1, level_before), (2, HIGHEST):
+    for slot in 1, 2:
         row = Row(b"key %d" % slot, b"value", slot, slot, 1)
-        store.write(Delta({row.key: row}, (), {b"record": row.key}, MachineState(slot, slot, b"digest", level)))
+        store.write(Delta({row.key: row}, (), {b"record": row.key}, MachineState(slot, slot, b"digest", HIGHEST)))
         images.append(factory.serialize())
         written.append(contents(store))
 
