@@ -6,8 +6,11 @@ const readline = require("node:readline");
 const [address, ...files] = process.argv.slice(2);
 const [ca, certificate, key] = files.map((file) => fs.readFileSync(file));
 const credentials = ca ? grpc.credentials.createSsl(ca, key, certificate) : grpc.credentials.createInsecure();
-const plain = new grpc.Client(address, credentials);
-const gzip = new grpc.Client(address, credentials, { "grpc.default_compression_algorithm": grpc.compressionAlgorithms.gzip });
+// grpc-js sends the host as the TLS server name, and Node.js rejects an IP address there.
+const channel = ca ? { "grpc.ssl_target_name_override": "localhost" } : {};
+const plain = new grpc.Client(address, credentials, channel);
+const compression = { "grpc.default_compression_algorithm": grpc.compressionAlgorithms.gzip };
+const gzip = new grpc.Client(address, credentials, { ...channel, ...compression });
 
 async function make(call) {
   const client = call.gzip ? gzip : plain;
