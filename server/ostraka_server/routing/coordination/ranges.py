@@ -139,9 +139,12 @@ async def merge_range(scatter: Scatter) -> Reply:
             return errors.wrong_shard("this node is still catching up with a split of the range: try again")
         return errors.invalid(f"the range spans {len(shards)} shards: {problem}")
 
-    if _needs_snapshot(request):
-        request = await _at_snapshot(scatter, request)
-    reply = await _read_page(scatter, request)
+    if not _needs_snapshot(request):
+        reply = await _read_page(scatter, request)
+    elif _wants_only_revisions(request):
+        reply = await _describe_position(scatter, await _at_snapshot(scatter, request))
+    else:
+        reply = await _read_page(scatter, await _at_snapshot(scatter, request))
 
     parts = reply.range.position.parts
     if is_in_one_shard and len(parts) == 1 and not parts[0].ahead:
@@ -152,13 +155,17 @@ async def merge_range(scatter: Scatter) -> Reply:
 def _needs_snapshot(request: RangeRequest) -> bool:
     """Return whether a read has yet to choose its revisions, allows no stale data, and has keys to read."""
     has_chosen = request.HasField("position") or request.revision
-    # An unordered watch asks for the current revisions in this way, and follows each part with a request of its own.
-    is_count_of_nothing = request.count_only and request.without_count
-    wants_only_revisions = is_count_of_nothing and not (request.at_unix_ms or request.takes_ahead)
+    # An unordered watch needs no snapshot, because it follows each part with a request of its own.
+    is_for_unordered_watch = _wants_only_revisions(request) and not request.takes_ahead
     is_empty = request.key == request.range_end != FROM_KEY_ON
     return request.strength == LINEARIZABLE and not (
-        has_chosen or request.unconfirmed or wants_only_revisions or is_empty
+        has_chosen or request.unconfirmed or is_for_unordered_watch or is_empty
     )
+
+
+def _wants_only_revisions(request: RangeRequest) -> bool:
+    """Return whether a read asks only for the current position, as a watch or a cache does."""
+    return request.count_only and request.without_count and not request.at_unix_ms
 
 
 async def _at_snapshot(scatter: Scatter, request: RangeRequest) -> RangeRequest:
@@ -169,6 +176,14 @@ async def _at_snapshot(scatter: Scatter, request: RangeRequest) -> RangeRequest:
     pinned.MergeFrom(request)
     pinned.at_unix_ms = 0
     return pinned
+
+
+async def _describe_position(scatter: Scatter, request: RangeRequest) -> Reply:
+    """Return the position of a request. It can have thousands of parts, so only one is read, for its header."""
+    parts = _Parts(scatter, request)
+    (first,) = await parts.read(parts.all[:1], _only_count)
+    newest = max(part.revision for part in request.position.parts)
+    return Reply(range=RangeResponse(header=first.header, read_revision=newest, position=request.position))
 
 
 async def _read_page(scatter: Scatter, request: RangeRequest) -> Reply:
