@@ -235,7 +235,8 @@ class Run:
         value = bytes(self._plan.value_bytes)
         while self._cluster.now < until:
             try:
-                await writer.put(key, value)
+                # The writer stands for another process, so the bystander's locks must not fence it.
+                await writer.put(key, value, fence=False)
             except OstrakaError as error:
                 raise Violation("B4", f"a put failed: {error!r}") from error
             self._written_bytes += len(value)
