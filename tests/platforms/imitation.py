@@ -10,8 +10,11 @@ from pathlib import Path
 WINDOWS = """
 import asyncio, os, select, shutil, signal, socket, ssl, subprocess, sys, sysconfig, tempfile, time, uuid, zoneinfo
 import click, fcntl, grpc, rich.console
+asyncio.new_event_loop().close()  # asyncio chooses the platform's event loop at its first use.
 msvcrt = sys.modules["msvcrt"] = type(os)("msvcrt")
 vars(msvcrt).update(LK_NBLCK=fcntl.LOCK_EX | fcntl.LOCK_NB, locking=fcntl.lockf)
+shutil._winapi = type(os)("_winapi")
+shutil._winapi.NeedCurrentDirectoryForExePath = lambda command: False
 os.O_BINARY = 0
 for module, names in {
     time: [name for name in dir(time) if name.lower().startswith("clock_")] + ["tzset"],
