@@ -25,6 +25,7 @@ def test_a_no_op_takes_a_slot_and_changes_nothing_else() -> None:
             f"level {HIGHEST + 1}; .* 4, 9, 10, .*, {HIGHEST}: install a release .* The data is untouched",
         ),
         (b"\xff\xff\xff", "not an entry"),
+        (Entry(format=HIGHEST, wall_ms=1 << 55, marks_time=True).SerializeToString(), "impossible wall time"),
     ],
 )
 def test_unknown_entry_raises_a_descriptive_error_and_changes_nothing(payload: bytes, message: str) -> None:
