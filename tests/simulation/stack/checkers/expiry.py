@@ -3,8 +3,9 @@
 The requests of a workload wake every shard, and would hide a leader that fails to wake itself. This check therefore
 runs on an idle cluster, and reads the state machines directly.
 
-Leases stand still while a shard has no leader, so only the time under a leader counts. A leader must expire a lease
-within the time that the replicated state gives it, because even a flush of its store would wake it a little later.
+Leases stand still while a shard has no leader, or just after a late renewal, so only the other time counts. A leader
+must expire a lease within the time that the replicated state gives it, because even a flush of its store would wake it
+a little later.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -15,6 +16,7 @@ from random import Random
 from ostraka.errors import OstrakaError
 from ostraka_server.base.values import Ballot
 from ostraka_server.replica.shard.group import Group
+from ostraka_server.replica.shard.waits import lease_clock
 from ostraka_server.routing.gateway.routing import Layout
 from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.host import Host
@@ -119,7 +121,8 @@ async def _must_expire(cluster: Cluster, pending: list[_Expiring], change: str) 
                 due_in_s = max(0, each.expires_ms - group.machine.lessor.leases.time_ms) / 1000
                 each.left_s = min(each.left_s + lost_s, due_in_s + LATE_S)
 
-            each.left_s -= SAMPLE_S
+            if not _waits_for_late_holder(group):
+                each.left_s -= SAMPLE_S
             if not (left := _unexpired(group, each.key)):
                 pending.remove(each)
                 cluster.trace.count(EXPIRED)
@@ -127,6 +130,12 @@ async def _must_expire(cluster: Cluster, pending: list[_Expiring], change: str) 
                 where = f"shard {group.shard}, which {host.name} leads"
                 raise Violation("L9", f"at {cluster.now:.3f}: after the {change}, {left} has not expired in {where}")
         await cluster.sleep(SAMPLE_S)
+
+
+def _waits_for_late_holder(group: Group) -> bool:
+    """Return whether a late renewal of another lease holds the clock (rule 5 of `lease_clock.py`)."""
+    left_s = group.calls.waits._lease_clock._held_until - group._clock.now()
+    return 0 < left_s <= lease_clock.LATE_S
 
 
 def _unexpired(group: Group, key: bytes) -> str:
