@@ -88,6 +88,7 @@ BUDGETS = {
 """The budgets that only divide work into steps. Each replica may have its own values."""
 
 UNITS = {
+    "entry.WALL_MS_MAX",
     "lease.leases.ATTACHED_KEY_BYTES",
     "lease.leases.LEASE_BYTES",
     "lease.lessor.POSTPONED_MS",

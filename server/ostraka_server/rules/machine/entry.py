@@ -10,7 +10,7 @@ from ostraka_server.wire.entry_pb2 import Entry, Split
 from ostraka_server.wire.quota_pb2 import Metering
 
 WALL_MS_MAX = (1 << 62) // 1000
-"""No clock reaches this time, which is in the year 148,000. A later one could overflow the logical time."""
+"""A later wall time counts as this one, which is in the year 148,000, because it could overflow the logical time."""
 
 
 class UnknownEntry(UnknownLevel):
@@ -63,13 +63,11 @@ def decode_entry(slot: int, payload: bytes) -> DecodedEntry:
         raise UnknownEntry(slot, "bytes that are not an entry") from error
     if entry.format not in SUPPORTED:
         raise UnknownEntry(slot, f"an entry of feature level {entry.format}")
-    if entry.wall_ms > WALL_MS_MAX:
-        raise UnknownEntry(slot, f"an entry with the impossible wall time {entry.wall_ms} ms")
     split = entry.split if entry.HasField("split") else None
     ballot = entry.round, entry.proposer
     return DecodedEntry(
         entry.format,
-        entry.wall_ms,
+        min(entry.wall_ms, WALL_MS_MAX),
         entry.group_ms,
         entry.commands,
         split,

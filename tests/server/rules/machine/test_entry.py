@@ -25,7 +25,6 @@ def test_a_no_op_takes_a_slot_and_changes_nothing_else() -> None:
             f"level {HIGHEST + 1}; .* 4, 9, 10, .*, {HIGHEST}: install a release .* The data is untouched",
         ),
         (b"\xff\xff\xff", "not an entry"),
-        (Entry(format=HIGHEST, wall_ms=1 << 55, marks_time=True).SerializeToString(), "impossible wall time"),
     ],
 )
 def test_unknown_entry_raises_a_descriptive_error_and_changes_nothing(payload: bytes, message: str) -> None:
@@ -36,6 +35,13 @@ def test_unknown_entry_raises_a_descriptive_error_and_changes_nothing(payload: b
         apply(machine, payload)
     assert "slot 2" in str(caught.value)
     assert (machine.applied_slot, machine.revision, machine.digest) == before
+
+
+def test_no_wall_time_overflows_the_logical_time() -> None:
+    machine = empty()
+    for wall_ms in (1 << 64) - 1, 1 << 55, 1:
+        apply(machine, entry(put(b"a"), wall_ms=wall_ms))
+    assert machine.revision == 4 and machine.timeline.now < 1 << 63
 
 
 def test_slots_must_be_applied_in_order_without_gaps() -> None:
