@@ -22,6 +22,7 @@ from tests.cli.fakes import FakeClient, Runner
 ALL = {name: command for name in COMMANDS if (command := group.get_command(click.Context(group), name))}
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", ALL)
 def test_every_command_option_and_example_is_documented(name: str) -> None:
     command = ALL[name]

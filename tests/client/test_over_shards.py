@@ -147,6 +147,7 @@ async def test_keys_are_sorted_by_version_however_large_their_values(clock):
         assert b"".join([kv.key async for kv in here.client.range(keys_only=True, sort_by="version")]) == b"bcxyza"
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("how", ["plain", "with a ttl", "fenced"])
 def test_the_first_writes_of_a_client_succeed_on_both_sides_of_an_unknown_split(how):
     @virtual_time

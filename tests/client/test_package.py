@@ -10,6 +10,7 @@ import pytest
 import ostraka
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", ostraka.__all__)
 def test_every_exported_name_exists(name: str) -> None:
     assert getattr(ostraka, name) is not None

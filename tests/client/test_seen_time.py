@@ -185,6 +185,7 @@ def test_every_write_carries_the_time_that_the_client_has_seen(kind):
     run(kind, scenario)
 
 
+@pytest.mark.deep
 @each_client
 def test_every_response_raises_the_time_and_none_lowers_it(kind):
     async def scenario(cluster, client):

@@ -206,6 +206,7 @@ def history(seed):
     return entries, outcomes, (ranged(machine), records_of(base))
 
 
+@pytest.mark.deep
 def test_every_constant_is_a_limit_a_budget_or_a_unit():
     assert sorted([*constants.LIMITS, *constants.BUDGETS, *constants.UNITS]) == sorted(constants.defined())
 

@@ -19,6 +19,7 @@ def _imported_test_modules(path):
             yield f"imports {module}: move the shared code to a helper module"
 
 
+@pytest.mark.broad
 def test_no_module_imports_a_test_module():
     sources.check_each(sources.python_files("tests", "bench", "scripts"), _imported_test_modules)
 

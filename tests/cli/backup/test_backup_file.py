@@ -85,6 +85,7 @@ def test_info_lists_all_cuts_only_on_request(ostraka, path):
     assert len(json.loads(ostraka("backup", "info", "shop.db", "--all", "--json").out)["listed"]) == 11
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("table", ["kv", "kv_text"])
 def test_query_keeps_text_as_text_in_every_format(ostraka, path, table, monkeypatch):
     create(path, [row(b"a", b"007"), row(b"b", b'{"x":1}', HIGHEST_ID), row(b"c", b"[b]\x1b\0\n"), row(b"d", b"\xff")])

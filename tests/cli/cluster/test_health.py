@@ -288,6 +288,7 @@ def test_a_replacement_is_not_advised_without_a_quorum(ostraka: Runner, client: 
     assert b"Start it." in out
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("lists_voters", [False, True])
 @pytest.mark.parametrize("shard", [0, 1])
 @pytest.mark.parametrize(

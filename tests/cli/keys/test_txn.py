@@ -141,6 +141,7 @@ def test_pasted_text_with_an_invalid_compare_is_not_run_without_it(
 ABOVE = "write `then:` or `otherwise:` on a line above it"
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("text", "line", "message"),
     [

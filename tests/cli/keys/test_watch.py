@@ -182,6 +182,7 @@ def test_a_compacted_position_names_the_remedy(watch) -> None:
     assert b"To resume" not in outcome.err
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -175,6 +175,7 @@ def test_work_adds_periodic_jobs(shell, modules, options):
     assert (job["value"], job["error"]) == ('"sweep"', "rejected")
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -243,6 +243,7 @@ def test_a_put_is_retried_with_backoff_up_to_the_limit_of_attempts() -> None:
     assert clock.slept == sorted(clock.slept) and len(clock.slept) == ATTEMPTS - 1
 
 
+@pytest.mark.deep
 def test_repeated_puts_are_counted_and_progress_ends_at_the_size_of_the_file() -> None:
     client, clock, done = FakeClient(), SkippingClock(), [0]
     client.failures = [NoLeader("election"), OutcomeUnknown("stream broke")]

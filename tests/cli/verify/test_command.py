@@ -86,6 +86,7 @@ def fail_with(error, monkeypatch, name):
     monkeypatch.setattr(Workloads, name, fail)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("kind", [PermissionDenied, Unauthenticated])
 @pytest.mark.parametrize(("step", "duration"), [("lock", 10), ("read_back", 0.2)])
 def test_an_error_that_retrying_cannot_cure_ends_the_run_and_is_named(shell, monkeypatch, kind, step, duration):

@@ -269,6 +269,7 @@ def test_the_same_backup_fails_and_leaves_no_file_if_the_leader_ignores_holds(pa
     assert not directory_of(path)
 
 
+@pytest.mark.deep
 def test_a_gap_in_the_history_needs_a_new_backup_and_changes_nothing(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -420,6 +421,7 @@ def test_a_backup_is_complete_even_if_the_cluster_cannot_record_it(path: Path) -
 # The cluster's identity
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("read", ["_read_rows", "_read_changes"])
 def test_a_page_from_another_cluster_ends_the_backup_and_changes_nothing(path: Path, monkeypatch, read: str) -> None:
     async def from_another_cluster(*arguments: Any) -> Any:
@@ -441,6 +443,7 @@ def test_a_page_from_another_cluster_ends_the_backup_and_changes_nothing(path: P
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_an_earlier_cut_can_be_restored(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -525,6 +528,7 @@ def test_a_stale_backup_of_another_node_is_not_replaced(path: Path) -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_cut_that_is_added_while_a_new_backup_is_created_is_not_discarded(path, monkeypatch):
     async def scenario(cluster):
         client = cluster.client()
@@ -545,6 +549,7 @@ def test_a_cut_that_is_added_while_a_new_backup_is_created_is_not_discarded(path
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_backup_whose_description_is_damaged_is_not_replaced(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

@@ -189,6 +189,7 @@ def test_a_hold_that_is_not_required_is_skipped_if_the_shard_has_too_many(monkey
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_the_listing_has_every_lease_although_the_shard_is_split_between_its_pages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -239,6 +239,7 @@ def test_a_change_to_any_column_of_any_table_is_detected(original, path):
     assert tried > 50
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("statement", "problem"),
     [

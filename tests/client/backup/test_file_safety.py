@@ -153,6 +153,7 @@ def test_a_killed_append_is_undone_in_a_copy_if_the_medium_is_read_only(killed, 
     assert contents(after_kill.parent) == before
 
 
+@pytest.mark.deep
 def test_an_update_continues_after_a_killed_append(killed, after_kill):
     assert append(after_kill).number == 4
     assert verified_cuts(after_kill) == [*killed[1], killed[1][-1]]
@@ -189,6 +190,7 @@ def test_a_cut_is_rejected_if_the_file_has_changed(path, other):
     assert contents(path.parent) == before
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("kind", "lock"), [(CutWriter, "begin"), (BackupWriter, "begin immediate")])
 def test_a_commit_can_be_repeated_while_another_program_has_a_lock(path, kind, lock):
     with kind(path) as writer, closing(sqlite3.connect(path)) as other:
@@ -203,6 +205,7 @@ def test_a_commit_can_be_repeated_while_another_program_has_a_lock(path, kind, l
     assert row(b"a") in verified_cuts(path)[-1]
 
 
+@pytest.mark.deep
 def test_readers_keep_their_cuts_while_the_file_is_extended_and_replaced(path, monkeypatch):
     monkeypatch.setattr(reader, "PAGE_ROWS", 1)
     expected = verified_cuts(path)[-1]

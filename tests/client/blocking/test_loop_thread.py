@@ -204,6 +204,7 @@ def test_a_range_of_a_closed_client_ends() -> None:
         list(found)
 
 
+@pytest.mark.deep
 def test_a_client_that_is_garbage_collected_is_closed() -> None:
     cluster = FakeCluster(1)
     client = client_of(cluster)

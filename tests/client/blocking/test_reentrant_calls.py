@@ -47,6 +47,7 @@ def on_loop_thread(function):
 # -- on the background thread
 
 
+@pytest.mark.deep
 def test_calls_on_the_background_thread_return_their_results(client, cluster):
     def finalize():
         client.put_many({"a": "1", "b": "2"})
@@ -102,6 +103,7 @@ def test_a_closed_client_stays_closed_on_the_background_thread(client, cluster):
         on_loop_thread(lambda: other.get("key"))
 
 
+@pytest.mark.deep
 def test_a_write_that_blocks_the_loop_for_too_long_continues_even_if_the_client_is_closed(client, cluster, monkeypatch):
     monkeypatch.setattr(standby, "STALL_SHARE", 0.0)
     cluster.hold(cluster.nodes[0], b"late")
@@ -148,6 +150,7 @@ def test_a_release_on_the_background_thread_is_completed_afterwards():
         cluster.locks.until(lambda: not cluster.locks.owners)
 
 
+@pytest.mark.deep
 def test_the_failure_of_a_call_in_the_background_is_logged(caplog):
     with Client("a1:1", _transport=FakeCluster(1)) as client:
         client.put("key", "")
@@ -340,6 +343,7 @@ def test_the_loop_does_not_wait_for_the_thread_of_a_callback(monkeypatch):
         assert client._standby is None
 
 
+@pytest.mark.deep
 def test_a_finalizer_can_use_a_client_that_is_collected_with_it():
     class Session:
         def __del__(self):

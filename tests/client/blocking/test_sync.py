@@ -41,6 +41,7 @@ def test_both_clients_have_the_same_methods() -> None:
     assert set(ASYNC.values()) <= vars(Client).keys()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", [*PUBLIC, "__init__"])
 def test_both_clients_have_the_same_signatures_and_docstrings(name: str) -> None:
     ours, theirs = getattr(Client, name), getattr(aio.Client, name)

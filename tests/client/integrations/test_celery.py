@@ -97,6 +97,7 @@ def test_only_the_active_process_sends_and_its_successor_catches_up_once(site):
     assert site.client.get(RECORD).json()["count"] == 2
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_a_process_that_pauses_at_its_write_does_not_cause_a_second_send(site, is_recorded):
     active, standby = site.started(), site.started()

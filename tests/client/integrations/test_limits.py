@@ -129,6 +129,7 @@ def test_no_moving_window_exceeds_the_limit_when_the_leader_is_cut_off(seed):
     run(scenario, seed=seed)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("strategy", SLIDING)
 @pytest.mark.parametrize("is_warm", [False, True])
 @virtual_time

@@ -84,6 +84,7 @@ def test_the_range_rpc_returns_and_checks_the_cluster() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("revision", [1, 1000])
 def test_the_watch_rpc_returns_and_checks_the_cluster(revision: int) -> None:
     async def scenario(cluster: Cluster) -> None:

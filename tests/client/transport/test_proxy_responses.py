@@ -86,6 +86,7 @@ def test_a_stream_that_the_proxy_has_rejected_is_not_handed_out(status):
     asyncio.run(main())
 
 
+@pytest.mark.deep
 def test_the_errors_of_a_nodes_grpc_library_keep_their_status():
     async def main():
         transport = GrpcTransport(FrozenClock())

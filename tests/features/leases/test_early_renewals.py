@@ -107,6 +107,7 @@ def test_every_form_of_renewal_overtakes_the_delete(renewal, delay_s):
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_queued_batch_is_divided_if_a_put_delays_its_renewal():
     async def scenario(cluster):
         await create_leases(cluster)

@@ -58,6 +58,7 @@ async def settle(cluster):
     await grant(cluster, LEASE, TTL_S)
 
 
+@pytest.mark.deep
 def test_the_delay_is_a_small_part_of_the_shortest_time_that_the_holder_may_have():
     async def scenario(cluster):
         await cluster.sleep(11)

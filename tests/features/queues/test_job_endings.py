@@ -136,7 +136,7 @@ def ending(request):
     return ENDINGS[request.param]
 
 
-@pytest.mark.broad
+@pytest.mark.scaled
 @pytest.mark.parametrize(
     "case",
     ["plain", "typed", "another client", "taken inside", "in a block", "in a worker", "after a commit", "caught"],
@@ -216,6 +216,7 @@ def test_confirmed_reads_of_different_instants_do_not_end_a_job(side, ending):
         assert await side.states() == ["running"]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", sorted(ENDINGS.keys() - JOINING))
 def test_a_job_whose_validation_has_failed_is_neither_ended_nor_acknowledged_later(side, name):
     end, _ = ENDINGS[name]
@@ -265,6 +266,7 @@ def test_an_interrupted_block_releases_its_job_without_a_validation(side):
         assert await side.states() == ["ready"]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", ["release", "fail", "postpone"])
 def test_a_release_that_is_interrupted_during_the_validation_returns_the_job_unused(side, name):
     end, _ = ENDINGS[name]

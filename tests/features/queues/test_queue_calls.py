@@ -152,6 +152,7 @@ def test_a_worker_cannot_move_a_job_that_another_one_holds(method, argument):
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_running_job_names_its_worker_unless_that_is_of_an_older_release():
     async def scenario(cluster):
         client, other = cluster.client(), cluster.client()
@@ -167,6 +168,7 @@ def test_a_running_job_names_its_worker_unless_that_is_of_an_older_release():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_typed_queue_has_the_same_calls():
     async def scenario(cluster):
         async def handler(job):

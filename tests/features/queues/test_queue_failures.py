@@ -70,6 +70,7 @@ def test_a_poison_job_backs_off_lets_others_pass_and_ends_as_failed():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_job_that_kills_its_worker_backs_off_and_ends_as_failed():
     async def scenario(cluster):
         client = cluster.client()
@@ -166,6 +167,7 @@ def test_a_job_whose_time_has_long_passed_is_ready_and_new():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_late_release_does_not_disturb_the_next_delivery():
     async def scenario(cluster):
         client = cluster.client()
@@ -203,6 +205,7 @@ def test_a_shutdown_and_a_take_without_a_result_use_no_attempt():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_job_that_always_ends_its_worker_gracefully_still_ends_as_failed():
     async def scenario(cluster):
         queue = cluster.client().queue("work", max_deliveries=1)
@@ -214,6 +217,7 @@ def test_a_job_that_always_ends_its_worker_gracefully_still_ends_as_failed():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_release_chooses_its_delay_and_error_in_any_queue():
     async def scenario(cluster):
         queue = cluster.client().queue("work")
@@ -291,6 +295,7 @@ def test_a_delay_survives_restarts_a_split_and_one_wrong_clock(error_s):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_worker_whose_clock_is_fast_delivers_nothing_early():
     async def scenario(cluster):
         worker, began = cluster.client(), cluster.now

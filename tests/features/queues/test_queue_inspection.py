@@ -59,6 +59,7 @@ async def leftovers(client):
     return [row.key async for row in client.range(KEYS.markers, KEYS.end)]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("how", ["put", "put_many", "txn"])
 @virtual_time
 async def test_a_delayed_job_is_cancelled_without_a_search(clock, how, monkeypatch):
@@ -121,6 +122,7 @@ async def test_a_job_is_rescheduled_and_cancelled_by_its_key(clock):
                 await call
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("state", ["ready", "delayed"])
 @pytest.mark.parametrize("is_split", [False, True])
 @virtual_time

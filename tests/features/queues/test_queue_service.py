@@ -306,6 +306,7 @@ def test_the_cost_of_a_job_does_not_depend_on_the_number_of_idle_workers():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_busy_worker_needs_one_request_and_one_write_for_each_job():
     async def scenario(cluster):
         client, queue, _ = await prepared(cluster, *map(str, range(10)))
@@ -558,6 +559,7 @@ def test_a_producer_adds_jobs_and_can_do_nothing_else():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_role_that_also_produces_still_counts_as_an_admin():
     async def scenario(cluster):
         admin, _ = await secure(cluster)
@@ -567,6 +569,7 @@ def test_a_role_that_also_produces_still_counts_as_an_admin():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_waiting_take_ends_when_its_permission_is_revoked():
     async def scenario(cluster):
         admin, token = await secure(cluster)
@@ -581,6 +584,7 @@ def test_a_waiting_take_ends_when_its_permission_is_revoked():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_an_acknowledgement_does_not_bring_a_job_of_a_forbidden_queue():
     async def scenario(cluster):
         admin, token = await secure(cluster)
@@ -625,6 +629,7 @@ def test_one_node_counts_the_jobs_of_a_queue_in_each_state():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_number_of_counted_queues_is_limited_and_empty_ones_come_last():
     async def scenario(cluster):
         client = cluster.client()

@@ -116,6 +116,7 @@ def test_a_lost_claim_writes_nothing_and_is_not_retried(in_shop, conflicts):
         assert (again.lost, await shop.state()) == (False, [100])
 
 
+@pytest.mark.deep
 def test_a_lost_claim_is_not_retried_if_the_conflict_is_found_without_a_commit(in_shop):
     @in_shop
     async def _(shop):
@@ -263,6 +264,7 @@ def test_a_job_that_a_failed_block_has_taken_is_released(in_shop):
         assert (await shop.queue.take(1)).attempts == 2
 
 
+@pytest.mark.deep
 def test_the_block_of_a_job_joins_a_repeated_transaction(in_shop):
     @in_shop
     async def _(shop):

@@ -211,6 +211,7 @@ def test_events_have_versions_previous_values_and_leases_and_can_be_filtered(is_
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_revision_number_is_accepted_only_if_the_keys_were_in_one_shard_at_that_revision() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

@@ -115,6 +115,7 @@ async def test_a_fault_is_a_warning_with_its_reason(clock, fault, reason, tmp_pa
         assert found.message.startswith("n1 would not start or reconnect, because") and reason in found.message
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_mismatched_pair_is_tolerated_briefly_and_its_warning_ends(clock, tmp_path, monkeypatch):
     async with running(tmp_path, clock, monkeypatch) as node:

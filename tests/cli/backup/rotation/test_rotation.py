@@ -187,6 +187,7 @@ def test_retries_after_a_failed_remote_retention_displace_no_earlier_day(site: S
     assert site.days()[0] == [1, 2, 3.01, 3.02, 3.03]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("wrong", [-20_000, 20_000])
 def test_a_backup_with_a_wrong_date_is_deleted_in_creation_order(site: Site, wrong: int) -> None:
     days = [0, 1, 2, wrong, 4, 5, 6]

@@ -279,6 +279,7 @@ def test_memory_does_not_grow_with_the_file(head: bytes, piece: bytes) -> None:
     assert peak < 2_000_000
 
 
+@pytest.mark.deep
 def test_an_oversized_field_in_the_first_csv_line_is_a_bad_file() -> None:
     field = b"x" * (csv_reader.FIELD_CHARACTERS_MAX + 1)
     with pytest.raises(BadFile, match="invalid CSV: field larger than field limit"):

@@ -11,6 +11,7 @@ from tests.client.aio.watches.watching import DENIAL, HANG_S, OUTAGE, set_behavi
 from tests.rigs.transport.cluster import FakeCluster
 
 
+@pytest.mark.deep
 @with_client
 async def test_a_subscription_keeps_trying_although_it_has_recipients(cluster, client, clock) -> None:
     await client.put("a", "")

@@ -118,6 +118,7 @@ def test_the_waits_of_several_caches_for_a_silent_cluster_do_not_add_up(tmp_path
         assert shop.start()["size"] == 60
 
 
+@pytest.mark.deep
 @needs_fork
 def test_a_forked_process_waits_only_once_for_its_inherited_caches(tmp_path, caplog):
     def check() -> None:
@@ -161,6 +162,7 @@ def test_without_a_copy_a_start_during_an_outage_fails_as_usual(stage, shop):
     assert list(shop.path.parent.iterdir()) == []
 
 
+@pytest.mark.deep
 @needs_fork
 def test_a_forked_process_prefers_a_file_that_is_newer_than_its_inherited_keys(tmp_path, caplog):
     def check() -> None:
@@ -417,6 +419,7 @@ def test_a_running_cache_writes_a_missing_or_damaged_file_again(stage, shop, fau
         assert (cache, shop.saved()) == ({"size": 50}, {"size": "50"})
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("closes", ["cache", "client"])
 def test_closing_writes_the_last_change(stage, shop, closes):
     cache = shop.start()

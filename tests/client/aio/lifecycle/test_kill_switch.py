@@ -179,6 +179,7 @@ def test_a_read_returns_the_last_valid_value_or_raises(kind, process, has_file, 
         Scenario(stage, process, faults, tmp_path / "switches.cache", has_file=has_file).run()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("has_file", [True, False], ids=["file", "no file"])
 @pytest.mark.parametrize(("kind", "process"), [each for each in PROCESSES if not each.values[1].startswith("new")])
 def test_by_default_a_process_keeps_its_value_until_its_own_cluster_returns(kind, process, has_file, tmp_path):

@@ -65,6 +65,7 @@ def test_a_takeover_is_reported_before_the_repair_confirms_it(stage):
     assert (registration.registered, registration.taken) == (False, True)
 
 
+@pytest.mark.deep
 def test_denied_repairs_back_off_and_the_key_does_not_count_as_registered(stage, monkeypatch):
     registration = register(stage)
     stage.pass_time(TIMEOUT_S)
@@ -83,6 +84,7 @@ def test_denied_repairs_back_off_and_the_key_does_not_count_as_registered(stage,
     assert (registration.registered, stage.cluster.get(KEY)) == (True, "a")
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("deferred", "expected"), [("c", "c"), (HUGE, "b")], ids=["valid", "too large"])
 def test_a_deferred_value_is_written_or_replaced_by_the_last_confirmed_one(stage, deferred, expected):
     registration = register(stage)

@@ -148,6 +148,7 @@ def test_a_reload_keeps_the_last_valid_values_and_decodes_only_new_versions(stag
     assert sorted(decoded) == [b"3", b"60", b"6O"]
 
 
+@pytest.mark.deep
 @needs_fork
 def test_a_forked_worker_inherits_the_last_valid_values(stage):
     def check() -> None:

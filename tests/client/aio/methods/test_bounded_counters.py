@@ -50,6 +50,7 @@ async def test_a_counter_outside_its_bounds_can_move_toward_them(clock):
         assert await client.increment("k", 0, max=0) == 1
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("stock", "order"), ["ab", "az", "za"])
 @virtual_time
 async def test_a_bound_fails_the_whole_transaction_if_its_branch_runs(clock, stock, order):

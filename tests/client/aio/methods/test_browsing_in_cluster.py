@@ -40,6 +40,7 @@ def test_every_node_reports_the_times_of_versions_until_they_are_compacted():
     run(scenario, size=4, placement=Placement(replicas=3))
 
 
+@pytest.mark.deep
 def test_a_user_lists_what_it_may_read_and_is_denied_the_rest():
     async def names(client, prefix=""):
         return [entry.key.decode() async for entry in client.ls(prefix)]

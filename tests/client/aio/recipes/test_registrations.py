@@ -47,6 +47,7 @@ def loss_counter(client):
     return lambda: registry.get_sample_value("ostraka_client_leases_lost_total", {"client": "", "kind": "registration"})
 
 
+@pytest.mark.deep
 def test_an_idle_registration_checks_the_node_of_its_watch_once_per_ttl(monkeypatch):
     async def scenario(cluster):
         async with cluster.client().register(KEY, "a", ttl=6):
@@ -60,6 +61,7 @@ def test_an_idle_registration_checks_the_node_of_its_watch_once_per_ttl(monkeypa
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_key_that_survives_an_outage_is_neither_lost_nor_written_again(caplog):
     async def scenario(cluster):
         client = cluster.client()
@@ -114,6 +116,7 @@ def test_a_key_returns_with_its_latest_value_after_each_fault(fault, is_split):
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_closed_early", [False, True])
 @pytest.mark.parametrize("change", ["value", "lease"])
 def test_a_changed_value_or_a_removed_lease_is_reported_and_undone(change, is_closed_early, caplog):
@@ -166,6 +169,7 @@ def test_an_update_during_an_outage_is_written_later(value, expected):
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_lost_concurrent_and_rejected_updates_leave_the_latest_valid_value(caplog):
     async def scenario(cluster):
         client = cluster.client()
@@ -185,6 +189,7 @@ def test_lost_concurrent_and_rejected_updates_leave_the_latest_valid_value(caplo
     assert "was changed" not in caplog.text
 
 
+@pytest.mark.deep
 def test_only_the_first_write_replaces_another_registration(caplog):
     async def scenario(cluster):
         client = cluster.client()

@@ -232,6 +232,7 @@ async def test_a_batch_continues_without_the_commits_that_meet_a_reservation(clo
         assert shard.stats.proposals - proposals == 3
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @virtual_time
 async def test_a_frozen_client_delays_the_others_once_and_its_commits_stay_correct(clock, cuts):
@@ -334,6 +335,7 @@ async def test_an_abandoned_transaction_holds_its_keys_only_for_its_timeout(cloc
         assert 2 <= clock.now() - began < 2.5
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @virtual_time
 async def test_a_commit_in_doubt_is_applied_once_although_its_keys_are_reserved_meanwhile(clock, cuts):

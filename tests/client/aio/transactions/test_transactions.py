@@ -137,6 +137,7 @@ async def test_an_error_caused_by_inconsistent_reads_is_retried_and_not_raised(c
             await client.transact(lambda tx: 1 / 0)
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_retries_end_at_the_timeout(clock):
     async with over_shards(clock) as client:

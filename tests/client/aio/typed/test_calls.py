@@ -388,6 +388,7 @@ def slow_queue(client, clock, on_decode=lambda: None):
     return queue, patch.object(aio.Job, "release", release_slowly)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("timeout", "skipped"), [(2.5, 3), (0, 5)])
 @virtual_time
 async def test_invalid_jobs_do_not_extend_the_timeout_of_a_take(clock, timeout, skipped, caplog):

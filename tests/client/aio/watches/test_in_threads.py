@@ -154,6 +154,7 @@ def test_events_that_an_interrupted_wait_has_received_end_the_next_wait(client: 
         assert watch.poll(0).key == b"key"
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("method", ["take", "take_revision"])
 def test_an_interrupt_at_any_line_affects_only_the_events_that_are_being_returned(method: str) -> None:
     for lines in itertools.count():

@@ -38,6 +38,7 @@ async def test_the_last_value_of_a_key_wins_and_a_position_gives_a_snapshot(cloc
         assert [kv.text for kv in await client.get_many(["a", "z"], revision=position)] == ["1", "1"]
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_keys_of_several_shards_can_share_a_lease(clock):
     async with over_shards(clock, b"m") as client:

@@ -93,6 +93,7 @@ async def test_a_write_that_the_frozen_node_had_applied_is_applied_once(clock):
     assert cluster.data[b"k"].version == 1
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_in_an_outage_reconnections_back_off_and_end_with_the_calls(clock):
     cluster = Balanced(clock)

@@ -80,6 +80,7 @@ async def test_a_lease_survives_a_split_that_its_holder_does_not_know(clock: Vir
         assert await here.keys() == []
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_leased_key_can_be_put_into_a_shard_that_the_holder_does_not_know(clock: VirtualClock) -> None:
     async with holding(clock) as here, here.client.lease(ttl=TTL_S, near="n") as lease:
@@ -135,6 +136,7 @@ async def test_keys_expire_together_even_if_one_was_attached_late(clock):
         assert await here.keys() == []
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_lease_can_be_entered_again_and_is_not_lost_in_between(clock):
     async with holding(clock) as here:

@@ -109,6 +109,7 @@ def test_endpoints_with_similar_latencies_get_similar_shares(balancer: str) -> N
     assert all(0.25 < share < 0.42 for share in shares(policy(balancer, random.Random(1)), candidates, now))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("balancer", ["weighted", "least_loaded"])
 def test_a_slow_endpoint_gets_a_small_share_until_it_recovers(balancer: str) -> None:
     candidates, chosen = endpoints(), policy(balancer, random.Random(1))

@@ -76,6 +76,7 @@ def test_the_shares_hold_if_shards_have_different_nodes() -> None:
     assert [found[name] for name in "abcde"] == pytest.approx([200, 200, 400, 200, 200], abs=RUN_READS)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("earlier_reads", range(1200, 1400, 33))
 def test_a_node_that_becomes_slow_gets_no_more_reads_than_without_runs(earlier_reads: int) -> None:
     with_runs, without = Caller(), Caller(has_runs=False)

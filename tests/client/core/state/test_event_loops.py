@@ -244,6 +244,7 @@ def test_a_closed_cache_stays_readable_after_its_loop_has_ended(client, closes):
 # -- loops in several threads
 
 
+@pytest.mark.deep
 def test_loops_in_several_threads_use_no_more_sessions_than_there_are_threads(cluster, client, open_sockets):
     together = threading.Barrier(4, timeout=WAIT_S)
 

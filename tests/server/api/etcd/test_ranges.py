@@ -32,6 +32,7 @@ async def test_the_size_of_a_page_does_not_affect_the_response(clock: VirtualClo
     assert len(paged.commands) > 3 * len(single.commands)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("target", ["KEY", "MOD"])
 @virtual_time
 async def test_pages_are_read_at_one_revision(clock: VirtualClock, target: str) -> None:

@@ -41,6 +41,7 @@ class Reads:
         return asyncio.create_task(self._services.kv.range(etcd.RangeRequest(**ALL, **fields), rpc))
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_huge_reads_take_turns_while_ordinary_ones_continue(clock: VirtualClock) -> None:
     services = await filled(clock, memory_bytes=3 * RESPONSE_BYTES)

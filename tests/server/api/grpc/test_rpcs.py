@@ -213,6 +213,7 @@ async def test_a_unary_rpc_completes_before_its_half_close_and_then_releases_its
 # Compression
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("encoding", COMPRESS)
 @pytest.mark.parametrize("size", [0, 100, 64 << 10, 1_500_000])
 @on_new_loop

@@ -147,6 +147,7 @@ async def test_a_list_has_sizes_and_expiries_and_reads_each_version_once(clock):
     assert [each["size"] for each in polled["entries"]] == [None, 3, None, None, None]
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_under_a_rate_limit_every_poll_succeeds_and_adds_sizes(clock):
     site = Site(clock, "a")

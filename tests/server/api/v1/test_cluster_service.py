@@ -211,6 +211,7 @@ def test_transfer_to_the_current_leader_is_a_no_op_on_every_node() -> None:
     run_with_grpc(main())
 
 
+@pytest.mark.deep
 def test_follower_forwards_the_request_to_the_leader_once() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")

@@ -20,6 +20,7 @@ from tests.server.api.v1.command_calls import Aborted, Context
 from tests.server.api.v1.lease_services import KEYS, TTL_MS, failure, on_a_node
 
 
+@pytest.mark.deep
 @on_a_node
 async def test_keys_in_all_shards_live_across_a_split_and_one_revoke_deletes_them(node):
     lease = await node.grant(*KEYS)

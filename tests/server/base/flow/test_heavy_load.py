@@ -141,6 +141,7 @@ def test_a_call_that_waits_too_long_is_definitely_not_applied(monkeypatch):
     run(scenario, distance=FAR, **DEFAULTS)
 
 
+@pytest.mark.deep
 def test_a_flood_of_small_unary_puts_shares_no_batch_with_another_client(monkeypatch):
     async def scenario(cluster):
         flooder, other = await by_unary_rpcs(cluster), await by_unary_rpcs(cluster)
@@ -163,6 +164,7 @@ def test_a_flood_of_small_unary_puts_shares_no_batch_with_another_client(monkeyp
     run(scenario, size=1, limits=replace(LIMITS, calls_in_flight_max=100))
 
 
+@pytest.mark.deep
 def test_a_lease_survives_waiting_calls_that_fill_its_stream(monkeypatch):
     async def scenario(cluster):
         client = cluster.client(timeout=20)

@@ -180,6 +180,7 @@ class DeferredAccepts(Leader):
         await self.rig.accepted(2, slot)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("stream", STREAMS)
 @pytest.mark.parametrize("kind", [SdkBatches, UnaryBatches, DelayedRenewals, DelayedResolves, DeferredAccepts])
 def test_no_item_of_a_steady_stream_waits_longer_than_its_own_bound(kind: type[Subject], stream: str) -> None:

@@ -12,6 +12,7 @@ from tests.rigs.node.base import CONFIG
 from tests.server.base.tls.listeners import settings
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("setting", ["client_ca", "http_ca"])
 @pytest.mark.parametrize(
     ("files", "is_shared"),

@@ -134,6 +134,7 @@ def test_delete_many_is_an_event_with_the_time_of_its_first_request() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_the_revisions_of_a_restore_are_no_writes() -> None:
     async def scenario(cluster: Cluster) -> None:
         step = {"key": b"k", "run": 1}

@@ -133,6 +133,7 @@ async def test_range_waits_for_a_missing_shard_until_its_deadline(
     assert node.gateway.in_flight == 0
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("starts", "revision"),
     [

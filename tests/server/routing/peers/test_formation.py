@@ -101,6 +101,7 @@ def test_a_disk_failure_during_formation_stops_its_node(step: int) -> None:
     from_the_start(scenario)
 
 
+@pytest.mark.deep
 def test_formation_survives_power_losses_at_any_step() -> None:
     async def scenario(cluster: Cluster) -> None:
         for number in range(12):

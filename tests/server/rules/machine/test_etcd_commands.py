@@ -32,6 +32,7 @@ def is_split(shard, at):
     return machine.key_range.end == at
 
 
+@pytest.mark.deep
 def test_a_pin_prevents_splits_after_a_restart_until_it_is_removed():
     shard = Shard(pin())
     shard.restart()

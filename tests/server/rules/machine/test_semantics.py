@@ -104,6 +104,7 @@ def test_prev_kv_returns_the_previous_rows() -> None:
     assert list(deleted.prev) == [Row(b"a", b"2", 2, 3, 2), Row(b"b", b"3", 4, 4, 1)]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("key", "range_end", "found"),
     [

@@ -196,6 +196,7 @@ def test_idle_heartbeats_reach_learners_and_need_no_step() -> None:
     assert leader.leadership is not None and not leader.leadership.has_active_quorum(now + 10)
 
 
+@pytest.mark.deep
 def test_nothing_is_proposed_after_a_seal_but_a_stale_seal_is_an_ordinary_entry() -> None:
     script = led()
     leader, now = script.group.members[1].up, script.group.now

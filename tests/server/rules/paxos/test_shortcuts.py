@@ -222,6 +222,7 @@ def test_an_idle_acknowledgement_equals_a_step(depth: int) -> None:
     assert taken
 
 
+@pytest.mark.deep
 @at_each_depth
 def test_an_idle_heartbeat_equals_a_step(depth: int) -> None:
     taken = 0

@@ -127,6 +127,7 @@ def test_proposals_resume_while_the_target_of_a_transfer_syncs_its_promise():
     assert (leaders(group), group.members[2].up.decided_through) == ([2], slot + 1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(20))
 def test_a_yielding_leader_soon_asks_every_remaining_candidate_however_the_others_change(seed):
     random = Random(seed)

@@ -99,6 +99,7 @@ def test_concurrent_unary_requests_of_two_users_keep_their_own_permissions() -> 
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_not_even_an_admin_reaches_the_policy_through_the_key_value_api() -> None:
     async def scenario(cluster: Cluster) -> None:
         await two_tenants(cluster)

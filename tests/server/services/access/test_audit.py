@@ -47,6 +47,7 @@ def test_a_record_names_the_user_the_peer_the_operation_and_the_range(caplog: py
     assert (log.denials, log.failed_authentications, log.admin_operations) == ({True: 2, False: 1}, {True: 1}, 1)
 
 
+@pytest.mark.deep
 def test_a_flood_is_bounded_and_hides_no_other_source(caplog: pytest.LogCaptureFixture) -> None:
     log = AuditLog(ManualClock())
     for number in range(3000):

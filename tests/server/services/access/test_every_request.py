@@ -101,6 +101,7 @@ def test_every_request_field_is_reviewed(guarded: list[str]) -> None:
     assert fields_in(method_at(path).input_type for path in guarded) == set(FIELDS)
 
 
+@pytest.mark.deep
 def test_the_probes_use_every_rpc_and_every_field(guarded: list[str]) -> None:
     def used(probes: Iterable[Probe]) -> set[str]:
         messages = (message for probe in probes for message in messages_in(probe.request))

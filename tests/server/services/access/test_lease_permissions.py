@@ -51,6 +51,7 @@ def test_a_revocation_ends_the_locks_and_leases_that_it_concerns_and_no_others()
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_an_owner_without_the_permission_can_neither_extend_a_lease_nor_delete_its_keys():
     async def scenario(cluster):
         ann, _, root = await users(cluster)
@@ -77,6 +78,7 @@ def test_an_owner_without_the_permission_can_neither_extend_a_lease_nor_delete_i
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_key_that_replaces_another_of_the_same_size_is_checked_too():
     async def scenario(cluster):
         ann, _, root = await users(cluster)

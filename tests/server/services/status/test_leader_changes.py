@@ -7,6 +7,7 @@ from tests.simulation.stack.simulator.cluster import Cluster, run
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.deep
 def test_a_follower_counts_a_leader_only_if_it_is_another_one() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.until_caught_up()

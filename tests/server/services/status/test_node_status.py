@@ -155,6 +155,7 @@ def test_a_deleted_replica_leaves_no_metrics_and_no_status() -> None:
     assert [each.group for each in finish(node.status.report_in_steps()).replicas] == [0]
 
 
+@pytest.mark.deep
 def test_a_report_pauses_between_replicas_and_omits_one_that_is_deleted_meanwhile(monkeypatch) -> None:
     monkeypatch.setattr(node_status, "STEP_REPLICAS", 1)
     node = MeteredNode()

@@ -121,6 +121,7 @@ def put_slowly_across_sites(*, has_lease):
     return run(scenario, size=1, distance=distance).counts
 
 
+@pytest.mark.deep
 def test_only_a_put_with_a_lease_may_take_more_round_trips_across_sites():
     assert put_slowly_across_sites(has_lease=True)[liveness.JUDGED] == 1
     with pytest.raises(Violation, match="put of client 101 has waited"):

@@ -70,6 +70,7 @@ async def test_an_http_1_0_response_ends_with_the_connection(clock: VirtualClock
     assert (await client.received.read()).startswith(b'{"result":') and clock.now() < 1
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("data", "status"),
     [

@@ -37,6 +37,7 @@ async def alarm(host: Host, action: str = "GET", **fields: Any) -> Any:
     return [(each.memberID, each.alarm) for each in result.alarms] if isinstance(result, etcd.AlarmResponse) else result
 
 
+@pytest.mark.deep
 def test_a_node_reports_the_remedy_until_the_api_is_enabled() -> None:
     async def scenario(cluster: Cluster) -> None:
         (host,) = cluster.nodes

@@ -136,6 +136,7 @@ def test_enabling_continues_after_the_system_leader_is_killed(after_s: float) ->
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_pins_are_made_to_agree_with_the_stored_prefix() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

@@ -129,6 +129,7 @@ def without_garbage_collection() -> Iterator[None]:
     gc.enable()
 
 
+@pytest.mark.deep
 @pytest.mark.usefixtures("without_garbage_collection")
 @virtual_time
 async def test_e8_a_finished_rpc_is_freed_while_its_connection_stays_open(clock: VirtualClock) -> None:

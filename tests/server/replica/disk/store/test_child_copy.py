@@ -180,6 +180,7 @@ def test_a_read_continues_correctly_when_the_child_switches_to_its_own_store(spl
             assert all(split.rows_at(revision, parent, steps, child) == expected for steps in range(12))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("missing", range(3))
 def test_a_copy_that_has_missed_any_flush_is_not_used(split, missing):
     split.copy.create()

@@ -138,6 +138,7 @@ def test_compacted_versions_are_reclaimed_incrementally_and_others_are_kept(
     restarted(store, factory).close()
 
 
+@pytest.mark.deep
 def test_interrupted_reclamation_resumes_after_a_restart(factory: ConnectionFactory) -> None:
     history, store = History(Random(10)), Store.open(factory, OWNER)
     for _ in range(10):

@@ -180,6 +180,7 @@ def test_damage_to_any_kind_of_row_is_found(mixed_image, monkeypatch, in_sql, ta
     assert [each for each in statements if is_accepted(*each)] == []
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("in_sql", [False, True])
 @pytest.mark.parametrize("table", CHECKS)
 @pytest.mark.parametrize("order", [(1, 0), (0, 0), (1, 1)], ids=["swapped", "first repeated", "second repeated"])

@@ -203,6 +203,7 @@ def test_a_scan_sees_one_checkpoint_while_another_is_written(tmp_path: Path) -> 
     store.close()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("page_bytes", [4096, 8192])
 def test_a_long_wal_is_copied_into_the_file_by_an_explicit_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, page_bytes: int

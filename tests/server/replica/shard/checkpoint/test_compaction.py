@@ -38,6 +38,7 @@ def grown(revisions: int, *, first_ms: int = 1000, step_ms: int = 1000, compacte
     return machine
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("retention", "unix_ms", "expected"),
     [

@@ -40,6 +40,7 @@ def test_a_follower_shows_each_write_before_the_next_heartbeat_for_as_long_as_it
     run(scenario)
 
 
+@pytest.mark.deep
 def test_probes_and_reads_of_the_past_cause_no_announcements() -> None:
     async def scenario(cluster: Cluster) -> None:
         revision = (await cluster.client().put("key", "")).revision
