@@ -368,7 +368,6 @@ class Replicas:
             raise _unwrap_unknown_level(failures) from None
         finally:
             await background.cancel()
-            self.reserve.close()
 
     def _start(self, hosted: HostedGroup) -> None:
         assert self._tasks is not None
@@ -551,7 +550,7 @@ class Replicas:
         parts = self._parts
         for runner in (self._log_runner, parts.store_runner, parts.snapshot_runners):
             runner.close()
-        self.reserve.close()  # `run` may never have begun.
+        self.reserve.close()
         for hosted in self.hosted.values():
             hosted.store.close()
 
