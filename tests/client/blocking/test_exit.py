@@ -50,6 +50,20 @@ buffer = Buffer()
 
 
 @pytest.mark.deep
+def test_an_exit_handler_can_load_the_client_and_enter_the_first_block_of_the_process():
+    program = """
+import atexit, sys, threading, ostraka
+@atexit.register
+def report():
+    from ostraka._aio.locks import pools
+    print(ostraka.Client.__name__, ostraka.aio.Client.__name__)
+    pools.follow_blocks()
+    print("concurrent.futures.thread" in sys.modules)
+"""
+    assert printed(program) == ["Client Client", "False"]
+
+
+@pytest.mark.deep
 def test_only_the_failures_that_the_exit_causes_in_daemon_threads_are_not_reported():
     before = """
 import atexit, threading

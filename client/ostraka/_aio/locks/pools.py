@@ -6,9 +6,10 @@ A process that enters no block is not changed, and a call outside of blocks pass
 
 import sys
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from functools import cache, wraps
 from typing import Any
+lazy from concurrent.futures import ThreadPoolExecutor
 
 from ostraka._aio.locks import blocks
 from ostraka._core.scopes import fenced_blocks
@@ -17,7 +18,10 @@ from ostraka._core.scopes import fenced_blocks
 @cache
 def follow_blocks() -> None:
     """Wrap `ThreadPoolExecutor.submit`. Only the first call has an effect."""
-    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
+    try:
+        submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
+    except RuntimeError, ImportError:  # The class cannot be imported once the interpreter exits, so there is no pool.
+        return
 
     @wraps(submit)
     def submit_in_blocks(pool: Any, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
