@@ -2,13 +2,14 @@
 
 import asyncio
 import threading
-from concurrent.futures import InterpreterPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import InterpreterPoolExecutor, ThreadPoolExecutor, wait
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 
 import pytest
 
 from ostraka import Client, Fenced, LockError
+from ostraka._aio.locks import blocks
 from ostraka._util.clock import BootClock
 from tests.client.blocking.threads import needs_fork, printed
 from tests.client.both_clients import done, each_client, entered
@@ -73,6 +74,30 @@ def test_a_running_call_is_fenced_after_an_abnormal_end_but_its_thread_is_not(cl
         has_ended.set()
         assert result.result() == (fate == "normal end",) * 2
         assert pool.submit(can_write, client).result()
+
+
+@pytest.mark.parametrize("pool_class", [ThreadPoolExecutor, CopyingPool])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_queued_call_that_begins_before_the_release_cannot_write_after_a_loss(
+    client, monkeypatch, pool_class, is_lost
+):
+    has_failed = threading.Event()
+    leave = blocks.leave
+
+    def leave_and_run_the_call(lock, error):
+        leave(lock, error)
+        has_failed.set()
+        wait([result])
+
+    monkeypatch.setattr(blocks, "leave", leave_and_run_the_call)
+    with pool_class(1) as pool, pool_class(1) as other_pool:
+        pool.submit(has_failed.wait)
+        with suppress(KeyError), client.lock("door") as lock:
+            result = pool.submit(lambda: (can_write(client), other_pool.submit(can_write, client).result()))
+            if is_lost:
+                lose(lock)
+            raise KeyError
+        assert result.result() == (not is_lost,) * 2
 
 
 def test_a_call_gets_its_arguments_and_no_other_context(client):

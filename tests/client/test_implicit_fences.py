@@ -469,6 +469,27 @@ async def test_a_rejected_write_waits_for_a_release_that_reveals_the_loss(clock)
         assert await client.get("x") is None
 
 
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("write", ["put", "increment", "put_many", "transact"])
+@virtual_time
+async def test_a_task_that_begins_during_the_release_is_exempt_only_if_that_reveals_no_loss(clock, write, is_lost):
+    node = Node(clock)
+    async with node.client() as client:
+        await reset(client)
+        with suppress(KeyError):
+            async with client.lock("door") as lock:
+                if is_lost:
+                    await take_away(client, lock)
+                node.holds_back = lambda command: command.HasField("release")
+                clock.call_at(clock.now() + 0.1, node.deliver)
+                task = asyncio.create_task(WRITES[write](client))
+                raise KeyError
+
+        with pytest.raises(Fenced, match="lost in a block that has ended") if is_lost else nullcontext():
+            await task
+        assert (await client.get("x")).text == ("1" if is_lost else "2")
+
+
 @virtual_time
 async def test_a_repeated_write_keeps_its_deadline(clock):
     node = Node(clock)
