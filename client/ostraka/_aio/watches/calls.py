@@ -7,7 +7,7 @@ No failed call is dropped:
     follows the state    whole transactions    is repeated until it succeeds             join that call
     follows the state    single events         is *retried* until it succeeds            continue, and replace it
 
-Rule 1. A key has at most one retry, so the memory is bounded by the number of keys.
+Rule 1. A key has at most one retry, so the memory is bounded by the number of keys, including deleted ones.
 Rule 2. A retry runs only between transactions, as a transaction of its own. Retries and new transactions take turns,
 so a slow function starves neither.
 Rule 3. A repeated call holds the position back until it succeeds, and a retry for at most `POSITION_DELAY_S`. One bad
@@ -90,6 +90,8 @@ class Calls:
         self._running: FailedCall | None = None
         """The failed call that is being made again."""
         self._repeated: FailedCall | None = None
+        self._later: dict[bytes, Event] = {}
+        """The latest event of each key that joins the repeated call when it is due."""
         self._retries: dict[bytes, FailedCall] = {}
         self._schedule: list[FailedCall] = []
         """A heap of the retries. One that has ended stays in it until it is due."""
@@ -131,7 +133,7 @@ class Calls:
         repeated = self._repeated
         if repeated is not None:
             if delivery is not None and self.accepts_events:
-                self._add_later_transactions(repeated, delivery)
+                self._collect_later_transactions(delivery)
             return self._if_due(repeated)
         if self.takes_transactions:
             return None if delivery is None else self._take_transaction(delivery)
@@ -149,6 +151,9 @@ class Calls:
     def _if_due(self, call: FailedCall) -> list[Event] | None:
         if self._clock.now() < call.due_at:
             return None
+        if self._later:  # This takes time for each key of the call, so it must not happen for each write.
+            call.events = _combined((*call.events, *self._later.values()))
+            self._later = {}
         self._running = call
         return call.events
 
@@ -174,13 +179,13 @@ class Calls:
             self._partial_state = {}
         return events
 
-    def _add_later_transactions(self, call: FailedCall, delivery: Delivery) -> None:
+    def _collect_later_transactions(self, delivery: Delivery) -> None:
         """Let a repeated call end at the latest state, so that correcting a bad value ends the repetitions."""
-        later: list[Event] = []
         while (events := self._take_transaction(delivery)) is not None:
-            later += events
-        if later:
-            call.events = _combined((*call.events, *later))
+            for event in events:
+                replaced = self._later.get(event.key)
+                is_in_state = replaced is not None and replaced.initial  # `_combined` must still see that state.
+                self._later[event.key] = event._replace(initial=True) if is_in_state else event
 
     # -- the outcome of a call
 

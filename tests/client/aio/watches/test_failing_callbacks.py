@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import nullcontext
 from itertools import groupby, pairwise
+from unittest.mock import patch
 
 import pytest
 
@@ -379,6 +380,25 @@ def test_later_transactions_join_a_failed_one_until_its_value_is_corrected(kind,
         assert await database.stored(1) == ["a=2 b=3 c=None d=1"]
 
     run_with(kind, scenario)
+
+
+@with_client
+async def test_a_write_during_the_pause_of_a_failed_state_costs_no_pass_over_that_state(
+    cluster, client, clock, monkeypatch
+):
+    retry(monkeypatch, pause_s=60)
+    await put_all(client, *"abc")
+    database = Database(failures=1)
+    await subscribed(client.on_transaction(prefix="", initial=True), database)
+    await database.failed(1)
+
+    with patch.object(calls, "_combined", wraps=calls._combined) as combined:
+        for key in "cded":
+            await put_all(client, key)
+            await clock.sleep(1)
+        (text,) = await database.stored(1)
+    assert [pair[0] for pair in text.split()] == list("abcde")
+    assert combined.call_count == 1
 
 
 @each_client
