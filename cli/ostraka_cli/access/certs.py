@@ -213,7 +213,14 @@ def certs(
         if servers is None:
             created = create_certificates(directory, (), all_clients, days)
         else:
-            _check_pairs(directory, set(servers.names) - {node.name for node in all_nodes} - set(retired))
+            unchanged = set(servers.names) - {node.name for node in all_nodes} - set(retired)
+            if renew and unchanged:
+                raise ValueError(
+                    f"the certificates of {', '.join(sorted(unchanged))} cannot be renewed, because {directory} lacks "
+                    "them or the ca.key that has signed them; restore these files, or name the others with --node and "
+                    "--client"
+                )
+            _check_pairs(directory, unchanged)
             _check_retired(directory, servers, retired)
             if not new_token and any(servers.is_new(node.name) for node in nodes):
                 servers.check_token()

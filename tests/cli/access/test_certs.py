@@ -216,6 +216,14 @@ def test_a_renewal_creates_nothing_and_names_what_it_cannot_renew(certs, ostraka
     assert not (tmp_path / "client-ca.key").exists()
 
 
+def test_a_renewal_fails_if_the_certificates_of_the_nodes_would_still_expire(certs, tmp_path: Path) -> None:
+    (tmp_path / "ca.key").unlink()
+    before = (tmp_path / "shop.crt").read_bytes()
+    renewed = certs("--renew")
+    assert renewed.code == 4 and b"n1, n2" in renewed.err
+    assert (tmp_path / "shop.crt").read_bytes() == before
+
+
 def test_a_lost_certificate_is_issued_again_for_the_advertised_host(certs, tmp_path: Path) -> None:
     for file in tmp_path.glob("n2.*"):
         file.unlink()
