@@ -6,6 +6,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
+from itertools import batched
 from typing import Any, TypedDict
 
 import click
@@ -35,6 +36,9 @@ lazy from ostraka._protocol.browse.lines import Subject, subject_of
 lazy from ostraka._protocol.line_order import in_joining_order
 lazy from ostraka.aio import Client
 lazy from ostraka.v1.lock_pb2 import LockInfo, LockOwner
+
+CONCURRENT_RECIPES = 64
+"""The number of recipes whose lines `locks` reads at a time. Each takes two round trips."""
 
 
 def _valid_utf8(context: click.Context, parameter: click.Parameter, text: str) -> str:
@@ -375,7 +379,11 @@ def locks(session: Session, prefix: str, include_free: bool) -> None:
     async def read(client: Client) -> tuple[list[LockInfo], dict[bytes, list[bytes]]]:
         found = [info for info in await client.locks(os.fsencode(prefix)) if include_free or info.HasField("holder")]
         recipes = {subject for info in found if (subject := subject_of(info.name)).recipe}
-        return found, {recipe.address: await _waiters_of(client, recipe) for recipe in sorted(recipes)}
+        lines: dict[bytes, list[bytes]] = {}
+        for window in batched(sorted(recipes), CONCURRENT_RECIPES, strict=False):
+            waiters = await asyncio.gather(*(_waiters_of(client, recipe) for recipe in window))
+            lines.update(zip((recipe.address for recipe in window), waiters, strict=True))
+        return found, lines
 
     shown, lines = session.run(read)
     waiting = {name for names in lines.values() for name in names}

@@ -7,6 +7,7 @@ import os
 import pytest
 
 from ostraka_cli.common.process import child
+from ostraka_cli.locks import locks
 from tests.cli.scripted_process import ExitsWith7
 
 
@@ -103,3 +104,17 @@ def test_the_waiters_of_a_semaphore_are_not_listed_as_holders(shell):
     assert holder.split()[-1] == b"1"
     assert sorted(lock.get("waits", False) for lock in json.loads(shell("locks --json").out)["locks"]) == [False, True]
     assert permit and waiter.cancel()
+
+
+def test_the_lines_of_many_recipes_are_read_concurrently(shell, monkeypatch):
+    permits = [shell.client.semaphore(name, 1, thread_local=False) for name in "abc"]
+    assert all(shell.runner.run(permit.acquire()) for permit in permits)
+    all_are_reading = asyncio.Barrier(len(permits))
+    waiters_of = locks._waiters_of
+
+    async def read_together(client, recipe):
+        await all_are_reading.wait()
+        return await waiters_of(client, recipe)
+
+    monkeypatch.setattr(locks, "_waiters_of", read_together)
+    assert len(shell("locks").out.splitlines()) == 1 + len(permits)
