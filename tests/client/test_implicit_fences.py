@@ -482,7 +482,7 @@ async def test_a_task_that_begins_during_the_release_is_exempt_only_if_that_reve
                     await take_away(client, lock)
                 node.holds_back = lambda command: command.HasField("release")
                 clock.call_at(clock.now() + 0.1, node.deliver)
-                task = asyncio.create_task(WRITES[write](client))
+                task = asyncio.create_task(WRITES[write](client), eager_start=False)
                 raise KeyError
 
         with pytest.raises(Fenced, match="lost in a block that has ended") if is_lost else nullcontext():
