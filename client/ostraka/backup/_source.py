@@ -112,16 +112,8 @@ async def describe(client: Client) -> Source:
     Raises:
         Retryable: The system group or a shard did not respond in time.
     """
-    shards = list[SourceShard]()
-
-    async def describe_shard(start: bytes) -> bytes:
-        shard = _shard(await _describe_shard(client, start))
-        shards.append(shard)
-        return shard.end
-
     response = await _with_all_settings(partial(_describe_cluster, client))
-    await visit_shards(client, describe_shard)
-    return _source(response, sorted(shards, key=lambda shard: shard.start))
+    return _source(response, [_shard(description) for description in await _describe_shards(client)])
 
 
 async def floor_of_appends(client: Client) -> int:
@@ -130,20 +122,20 @@ async def floor_of_appends(client: Client) -> int:
     Raises:
         Retryable: A shard did not respond in time.
     """
-    floors = list[int]()
-
-    async def read_floor(start: bytes) -> bytes:
-        description = await _describe_shard(client, start)
-        floors.append(description.floor_of_appends)
-        return description.end
-
-    await visit_shards(client, read_floor)
-    return max(floors, default=0)
+    return max(description.floor_of_appends for description in await _describe_shards(client))
 
 
-async def _describe_shard(client: Client, start: bytes) -> pb.ShardDescription:
-    reply = await core_of(client).query(Command(describe_shard=pb.DescribeShardRequest(key=start)), start)
-    return reply.describe_shard.description
+async def _describe_shards(client: Client) -> list[pb.ShardDescription]:
+    """Return the description of each shard, in key order."""
+    descriptions = list[pb.ShardDescription]()
+
+    async def describe_shard(start: bytes) -> bytes:
+        reply = await core_of(client).query(Command(describe_shard=pb.DescribeShardRequest(key=start)), start)
+        descriptions.append(reply.describe_shard.description)
+        return reply.describe_shard.description.end
+
+    await visit_shards(client, describe_shard)
+    return sorted(descriptions, key=lambda description: description.start)
 
 
 async def cluster_time_ms(client: Client) -> int:
