@@ -29,7 +29,7 @@ EVERYTHING = KEYS | RECIPES
 
 SKIPPED = "that would have held a job"
 UNKNOWN = "unknown expiry: shop/leased"
-LEFT_OUT = "Left out 5 jobs"
+LEFT_OUT = "Left out 6 jobs"
 QUEUES = "--prefix _recipes/queue/shop%2F"
 QUERY = "backup query {backup} \"select key, value from kv_text where key glob 'shop/*'%s\""
 TEXT_QUERY = QUERY % " and key != 'shop/binary' and lease is null"
@@ -107,6 +107,10 @@ async def fill(client: aio.Client, prefix: str) -> list[object]:
     await (await queue.take()).fail("no")
     await client.queue(f"{prefix}idle").run(print, every={"report": "17 4 29 7 * UTC"}, burst=True)
     await client.queue(f"{prefix}hooks").put("waiting", group="g")
+    index = client.queue(f"{prefix}index")
+    await index.put("ended", key="once")
+    async with index.take():
+        await index.put("successor", key="once")
 
     permits = [
         client.semaphore(f"{prefix}pool", 1, timeout=3600),

@@ -65,8 +65,8 @@ def test_a_job_that_starts_between_the_read_and_the_commit_does_not_absorb_the_p
         await queue.put("first", key="k")
         taken, read_uses = [], puts.read_uses
 
-        async def overtaken(*arguments):
-            found = await read_uses(*arguments)
+        async def overtaken(*arguments, **options):
+            found = await read_uses(*arguments, **options)
             if not taken:
                 taken.append(await queue.take(0))
             return found

@@ -71,7 +71,8 @@ def stale_marker_blocks() -> Patches:
     """A put trusts the marker of its deduplication key, even if the job that it names is gone."""
 
     def decide(use: KeyUse, *, may_wait: bool) -> Decision:
-        return Decision(absorbed_by=use.named) if use.named and not use.holder else original(use, may_wait=may_wait)
+        is_stale = use.named and not use.holder_version
+        return Decision(absorbed_by=use.named) if is_stale else original(use, may_wait=may_wait)
 
     original = KeyUse.decide
     return [patch.object(KeyUse, "decide", decide)]

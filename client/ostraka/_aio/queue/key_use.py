@@ -3,20 +3,25 @@
 A *marker* is the key that names the *holder*: the ready, running or delayed job with a deduplication key. While the
 holder runs, one *successor* can wait in the key's lane. A decision comes with *guards*, which are compares that are
 true for as long as the decision is right.
+
+A successor may still wait after its holder has ended, so a key without a marker is not always free. A request that
+reads or compares the lane shares no batch, because that is a range. The successor therefore has a *flag*, which is a
+single key. A put first assumes that there is none, and reads the lane only if that guard turns out to be false.
 """
 
 from collections.abc import Callable, Sequence
-from itertools import batched
-from typing import Final, NamedTuple
+from itertools import starmap
+from typing import NamedTuple
 
+from ostraka._aio.queue.moves import all_of
 from ostraka._aio.store import KeyStore
+from ostraka._core.state.base import core_of
 from ostraka._protocol.key_ranges import next_key, prefix_end
 from ostraka._protocol.queue_keys import NEW_JOB_VERSION, Keys
-from ostraka._protocol.values import KeyValue
-from ostraka.txn import Compare, Get, Range, absent, exists, value, version
+from ostraka.txn import Compare, Range, absent, exists, value, version
 
-KEYS_PER_READ: Final = 64
-"""Each key needs two of the 128 operations that a node allows by default."""
+type Name = tuple[Keys, bytes]
+"""A queue, and one of its deduplication keys."""
 
 
 class Decision(NamedTuple):
@@ -32,26 +37,36 @@ class Decision(NamedTuple):
 class KeyUse(NamedTuple):
     """The use of one deduplication key or group, as it was read."""
 
-    marker: bytes
-    lane: bytes
-    named: bytes | None
+    keys: Keys
+    key: bytes
+    named: bytes | None = None
     """The value of the marker, if that exists."""
-    holder: KeyValue | None
-    """The row of the job that the marker names, without its value."""
-    successor: bytes | None
+    holder_version: int = 0
+    """The version of the job that the marker names, or 0 if there is none."""
+    successor: bytes | None = None
     """The key of the first job in the lane."""
+    is_lane_read: bool = True
+    """If this is false, the key is only assumed to have no successor."""
+
+    @property
+    def marker(self) -> bytes:
+        """The key that names the holder."""
+        return self.keys.marker(self.key)
 
     def decide(self, *, may_wait: bool) -> Decision:
         """Decide on a new job. Unless it `may_wait`, even a running holder absorbs it."""
-        holder = self.holder
+        holder = self.named if self.holder_version else None
         if holder is not None and not may_wait:
-            return Decision([exists(holder.key)], absorbed_by=holder.key)
-        if holder is not None and holder.version == NEW_JOB_VERSION:
-            return Decision([version(holder.key) == NEW_JOB_VERSION], absorbed_by=holder.key)
+            return Decision([exists(holder)], absorbed_by=holder)
+        if holder is not None and self.holder_version == NEW_JOB_VERSION:
+            return Decision([version(holder) == NEW_JOB_VERSION], absorbed_by=holder)
+        if not self.is_lane_read:
+            return Decision([absent(self.marker), absent(self.keys.successor_flag(self.key))])
         if self.successor is not None:
             return Decision([exists(self.successor)], absorbed_by=self.successor)
         if holder is not None:
-            return Decision([version(holder.key) > NEW_JOB_VERSION, absent(prefix=self.lane)], must_wait=True)
+            lane = self.keys.lane(self.key)
+            return Decision([version(holder) > NEW_JOB_VERSION, absent(prefix=lane)], must_wait=True)
         return Decision(is_free(self.marker, self.named))
 
 
@@ -68,28 +83,31 @@ def _first_of(start: bytes, end: bytes) -> Range:
     return Range(start, end, limit=1, keys_only=True, without_count=True)
 
 
-async def read_uses(client: KeyStore, keys: Keys, names: Sequence[bytes], left: Callable[[], float]) -> list[KeyUse]:
-    """Read the use of some of a queue's deduplication keys. `left` returns the timeout of a request."""
-    uses = list[KeyUse]()
-    for batch in batched(names, KEYS_PER_READ, strict=False):
-        uses += await _read_batch(client, keys, batch, left)
-    return uses
+async def read_uses(
+    client: KeyStore, names: Sequence[Name], left: Callable[[], float], *, expects_successors: bool = False
+) -> list[KeyUse]:
+    """Read the use of some deduplication keys. `left` returns the timeout of a request.
 
+    Unless the caller `expects_successors`, the lane of a key without a marker or with a new holder is not read.
+    """
 
-async def _read_batch(client: KeyStore, keys: Keys, names: Sequence[bytes], left: Callable[[], float]) -> list[KeyUse]:
-    # One transaction reads both, so that a successor cannot become the holder between the reads.
-    markers = [Get(keys.marker(name)) for name in names]
-    lanes = [_first_of(keys.lane(name), prefix_end(keys.lane(name))) for name in names]
-    found = await client.txn(then=[*markers, *lanes], timeout=left())
-    named = [row.value if (row := found[read]) else None for read in markers]
+    async def read_use(keys: Keys, key: bytes) -> KeyUse:
+        marker = await client.get(keys.marker(key), timeout=left())
+        named = None if marker is None else marker.value
+        if not expects_successors:
+            if named is None:
+                return KeyUse(keys, key, is_lane_read=False)
+            if await client.txn([version(named) == NEW_JOB_VERSION], timeout=left()):
+                return KeyUse(keys, key, named, NEW_JOB_VERSION, is_lane_read=False)
 
-    holders: dict[bytes | None, KeyValue] = {}
-    if reads := [_first_of(job, next_key(job)) for job in named if job]:
-        existing = await client.txn(then=reads, timeout=left())
-        holders = {row.key: row for read in reads for row in existing[read].kvs}
+        lane = keys.lane(key)
+        first = _first_of(lane, prefix_end(lane))
+        holders = [_first_of(named, next_key(named))] if named else []
+        found = await client.txn(then=[first, *holders], timeout=left())
+        holder_version = next((row.version for read in holders for row in found[read].kvs), 0)
+        return KeyUse(keys, key, named, holder_version, next((row.key for row in found[first].kvs), None))
 
-    successors = [next((row.key for row in found[read].kvs), None) for read in lanes]
-    return [
-        KeyUse(keys.marker(name), keys.lane(name), job, holders.get(job), successor)
-        for name, job, successor in zip(names, named, successors, strict=True)
-    ]
+    # A blocking call may be running on its own thread, which cannot start tasks.
+    if len(names) > 1 and core_of(client).caller.direct.current() is None:
+        return await all_of(starmap(read_use, names))
+    return [await read_use(*name) for name in names]

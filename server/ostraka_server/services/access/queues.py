@@ -6,7 +6,7 @@ from typing import Any
 from ostraka._protocol.recipe_keys import QUEUES, escaped
 from ostraka.v1.access_pb2 import PRODUCE, READ, WRITE
 from ostraka.v1.common_pb2 import SERIALIZABLE
-from ostraka.v1.kv_pb2 import GetRequest, Operation, PutRequest, TxnRequest
+from ostraka.v1.kv_pb2 import GetRequest, PutRequest
 from ostraka.v1.lock_pb2 import FencedRequest
 from ostraka_server.rules.commands import table
 from ostraka_server.rules.commands.spec import CommandSpec
@@ -67,17 +67,12 @@ def _is_step_of_put(spec: CommandSpec[Any], request: Any, prefix: bytes, *, enfo
         return bool(request.key == counter and request.increment > 0)
     if spec is table.GET:
         return bool(request.key.startswith(markers) or (request.key == counter and request.strength == SERIALIZABLE))
-    if spec is table.TXN and _only_looks_up(request, markers, (lanes,)):
-        return True
     if enforced:  # One of the steps above comes first, so the others are reached only in mode `audit`.
         return False
 
-    places = prefix + b"jobs/", prefix + b"later/", prefix + b"errors/", markers, lanes
+    places = prefix + b"jobs/", prefix + b"later/", prefix + b"errors/", prefix + b"dedup-next/", markers, lanes
     if spec is not table.TXN:
         return spec is table.PUT and bool(request.key.startswith(places))
-
-    if _only_looks_up(request, markers, places):
-        return True
 
     def assigns_id(operation: Any) -> bool:
         is_predicted = operation.increment.key == counter and operation.increment.by > 0  # It has a bound.
@@ -86,19 +81,10 @@ def _is_step_of_put(spec: CommandSpec[Any], request: Any, prefix: bytes, *, enfo
     def adds(operation: Any) -> bool:
         return bool(operation.put.key.startswith(places) or operation.append.prefix.startswith(lanes))
 
-    only_adds = all(adds(operation) or assigns_id(operation) for operation in request.then)
+    # A read without values looks for the jobs that use a deduplication key.
+    only_adds = all(adds(step) or assigns_id(step) or step.range.keys_only for step in request.then)
     is_in_queue = all(span.start == counter or span.start.startswith(places) for span in spec.spans(request))
     return only_adds and is_in_queue and all(map(assigns_id, request.otherwise))
-
-
-def _only_looks_up(txn: TxnRequest, markers: bytes, places: tuple[bytes, ...]) -> bool:
-    """Return whether a transaction only reads markers, and keys without their values that start in these places."""
-
-    def looks_up(operation: Operation) -> bool:
-        is_listing = operation.range.keys_only and operation.range.key.startswith(places)
-        return is_listing or operation.get.key.startswith(markers)
-
-    return bool(txn.then) and not (txn.compares or txn.otherwise) and all(map(looks_up, txn.then))
 
 
 def _operations(spec: CommandSpec[Any], request: Any) -> Iterator[table.Request]:
