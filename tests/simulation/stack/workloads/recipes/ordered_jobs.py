@@ -3,7 +3,7 @@
 Each acknowledgement of a grouped job appends to a log, and so does each transaction that adds one.
 
 Q10 The jobs of a group end once each and in the order of their commits. None starts before its predecessors have ended.
-Q11 After every put with a key, a job with that key starts, so a copy that such jobs refresh ends up current.
+Q11 The job that a put with a key returns starts after that put, so a copy that such jobs refresh ends up current.
 Q12 No period gets two jobs, unless the plan distorts clocks.
 """
 
@@ -44,6 +44,10 @@ class OrderedJobs:
         """For each grouped job, the lowest number of ended jobs that a worker saw in its group after taking it."""
         self._has_successors = False
         """Whether the cluster is known to be upgraded. Before that, a running job absorbs a put."""
+        self._changes: list[tuple[int, int]] = []
+        """Each confirmed version of the data, with the id of the job that was to copy it."""
+        self._copied: dict[int, int] = {}
+        """The version of the data that each acknowledged job has copied."""
         self._queues: dict[SimulatedClient, Queue] = {}
         self._steps: list[SimulatedClient] = []
         keys = Keys(NAME)
@@ -89,11 +93,13 @@ class OrderedJobs:
             self._is_added[number] = False
             raise
         self._is_added[number] = True
-        self._has_successors = True
+        self._has_successors |= group == GROUPS[-1]  # No split key parts its lane from that of the successor.
 
     async def _change(self, client: SimulatedClient) -> None:
         if self._has_successors and self._random.random() < 0.6:
-            await client.txn(then=[Increment(f"{self._records}data"), Enqueue(NAME, "refresh", key="data")])
+            change, refresh = Increment(f"{self._records}data"), Enqueue(NAME, "refresh", key="data")
+            done = await client.txn(then=[change, refresh])
+            self._changes.append((done[change], done[refresh]))
 
     async def _tick(self, client: SimulatedClient) -> None:
         """Do what a worker with `every` does when it wakes up."""
@@ -116,6 +122,7 @@ class OrderedJobs:
                 data = await client.get(f"{self._records}data")
                 await client.process.clock.sleep(self._random.uniform(0, 0.5))
                 await job.ack(Put(f"{self._records}copy", data.value if data else b""))
+                self._copied[job.id] = data.json() if data else 0
 
     async def _work_in_group(self, client: SimulatedClient, job: Job, group: str) -> None:
         ended = await client.count(prefix=self._log("ended", group))
@@ -161,6 +168,10 @@ class OrderedJobs:
         for number, is_added in enumerate(self._is_added):
             if commits[number] not in ((0, 1) if is_added is None else (is_added,)):
                 scene.fail("Q4", f"job {number} was added {commits[number]} times, but the result was {is_added}")
+
+        for version, job_id in self._changes:
+            if self._copied.get(job_id, version) < version:
+                scene.fail("Q11", f"job {job_id} absorbed change {version}, but has copied {self._copied[job_id]}")
 
         data, copy, ticks = (sum(logs[self._records + name]) for name in ("data", "copy", "ticks"))
         if copy != data:
