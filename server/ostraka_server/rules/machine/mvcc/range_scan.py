@@ -23,13 +23,13 @@ from ostraka.v1.kv_pb2 import (
     RangeRequest,
     SortTarget,
 )
-from ostraka_server.base.values import KEY, VALUE, KeyFilter, Row
+from ostraka_server.base.values import KEY, VALUE, Bounds, KeyFilter, Row
 from ostraka_server.rules.commands.bounds import key_bounds
 from ostraka_server.rules.commands.results import RangeResult
 from ostraka_server.rules.machine.mvcc.budget import ScanBudget
 from ostraka_server.rules.machine.mvcc.rows import Rows
 from ostraka_server.rules.machine.mvcc.scan_limit import ScanLimit
-from ostraka_server.rules.machine.mvcc.walk import FIRST_KEYS, WINDOW_ROWS_MAX, Walk
+from ostraka_server.rules.machine.mvcc.walk import WINDOW_KEYS_MAX, WINDOW_ROWS_MAX, Walk
 
 ROW_ENCODING_BYTES = 40
 """An upper bound on the encoded size of a row with a lease, apart from its key and value, for revisions below 2**35.
@@ -134,16 +134,16 @@ class RangeScan:
         self._page = _page(request, bytes_max)
         self._only_counts = request.count_only
         """Whether the page needs no more rows, so that the rest of the range is only counted."""
-        self._is_sparse = False
-        """Whether the walk skips most keys, so that its windows should be large."""
+        self._ends_at_limit = False
+        """Whether the walk probably needs only as many keys as the limit. Any other walk starts with a large window."""
         if request.count_only:
-            self._walk = Walk(None if request.without_count else self._bounds)
+            self._walk = self._counting_walk(self._bounds)
         else:
             values = request.sort_target == BY_VALUE or not request.keys_only
-            keys = request.limit + 1 if request.limit else FIRST_KEYS  # One further row shows whether there are more.
             key_filter = _key_filter(request) if uses_hints else None
-            self._is_sparse = key_filter is not None
-            keys = WINDOW_ROWS_MAX if self._is_sparse else keys
+            self._ends_at_limit = request.limit > 0 and request.sort_target == BY_KEY and key_filter is None
+            # One further row shows whether there are more.
+            keys = request.limit + 1 if self._ends_at_limit else WINDOW_ROWS_MAX
             self._walk = Walk(
                 self._bounds, values=values, descending=self._is_backwards, keys=keys, key_filter=key_filter
             )
@@ -180,12 +180,7 @@ class RangeScan:
 
         # The next window would be twice as large as the last, even if the page lacks only one row.
         missing = self._request.limit + 1 - self._key_count
-        if (
-            0 < missing <= len(found)
-            and matches is None
-            and not self._is_sparse
-            and self._request.sort_target == BY_KEY
-        ):
+        if self._ends_at_limit and matches is None and 0 < missing <= len(found):
             self._walk.expect(2 * missing)
 
     def _count_from(self, key: bytes) -> None:
@@ -193,7 +188,11 @@ class RangeScan:
         start, end = self._bounds
         rest = (start, key + b"\0") if self._is_backwards else (key, end)
         self._only_counts = True
-        self._walk = Walk(None if self._request.without_count else rest)
+        self._walk = self._counting_walk(rest)
+
+    def _counting_walk(self, bounds: Bounds) -> Walk:
+        """Return a walk that counts these keys, or one that has ended if the request wants no count."""
+        return Walk(None if self._request.without_count else bounds, keys=WINDOW_KEYS_MAX)
 
     def _count(self, keys: int) -> None:
         self._key_count += keys

@@ -62,6 +62,7 @@ class ListOfRows:
     def __init__(self, rows: Sequence[Row]) -> None:
         self._rows = rows
         self.rows_read = 0
+        self.windows = 0
 
     def get(self, key: bytes) -> Row | None:
         return next((row for row in self._rows if row.key == key), None)
@@ -81,6 +82,7 @@ class ListOfRows:
     def window(
         self, start: bytes, end: bytes | None, keys_max: int, bytes_max: int, *, values: bool, descending: bool
     ) -> Window:
+        self.windows += 1
         inside = [row.key for row in self._rows if row.key >= start and (end is None or row.key < end)]
         return window_of(inside, keys_max, descending=descending)
 
@@ -149,6 +151,15 @@ def test_ascending_by_key_reads_no_further_than_its_page() -> None:
     rows = ListOfRows([Row(b"%03d" % n, b"", n, n, 1) for n in range(1, 1000)])
     read(rows, RangeRequest(key=b"0", range_end=b"\0", limit=3, without_count=True), 1 << 20)
     assert rows.rows_read == 4
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"count_only": True}, {"limit": 1, "sort_target": BY_CREATE_REVISION, "max_create_revision": 100}]
+)
+def test_a_read_that_needs_its_whole_range_finds_a_small_one_in_one_window(options: dict[str, Any]) -> None:
+    rows = ListOfRows([Row(b"%03d" % n, b"", n, n, 1) for n in range(1, 301)])
+    assert read(rows, all_keys(**options), 1 << 20).count == 300
+    assert rows.windows == 1
 
 
 @pytest.mark.parametrize("target", sorted(TARGETS))
