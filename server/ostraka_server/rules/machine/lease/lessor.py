@@ -614,6 +614,7 @@ class Lessor:
         if found.rows:
             yield from self.deleter.remove(found, revision, digest)
         if found.is_large:
+            lease.forget_order()
             yield from self.leases.detach_large(found, spared=(lease.id,))
 
         self.leases.end(lease)
