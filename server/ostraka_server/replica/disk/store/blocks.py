@@ -50,7 +50,6 @@ REFERENCE: Final = Struct(">qII")
 REFERENCED_BYTES_MAX: Final = 1 << 20
 """The size of the referenced values at which a block ends, so that reading all its versions remains a short step."""
 
-_VERSION: Final = itemgetter(VERSION)
 _LEASE: Final = itemgetter(LEASE)
 _pack_numbers: Final = Struct(">qqII").pack
 
@@ -63,15 +62,20 @@ _CELL_BYTES: Final = 40
 
 def divide(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFields]]:
     """Divide old row versions, sorted by key and end revision, into blocks that suit pages of `page_bytes`."""
+    # A block often takes less than half of the rows that were examined for it, so the others keep their sizes.
+    sizes: list[int] = []
+    referenced_sizes: list[int] = []
     first = 0
     while first < len(rows):
         block = rows[first : first + BLOCK_ROWS_MAX]
-        has_references = min(map(_VERSION, block)) < 0  # A negative version number marks a `REFERENCE`.
-        if has_references:
-            block = block[: rows_to_reach(_referenced_bytes(block), REFERENCED_BYTES_MAX)]
+        unmeasured = block[len(sizes) :]
+        sizes += [ROW_BYTES + len(row[KEY]) + len(row[VALUE]) for row in unmeasured]
+        referenced_sizes += _referenced_bytes(unmeasured)
+        if sum(referenced_sizes) >= REFERENCED_BYTES_MAX:
+            block = block[: rows_to_reach(referenced_sizes, REFERENCED_BYTES_MAX)]
 
-        row_bytes = ROW_BYTES + (_lease_column(1).size if any(map(_LEASE, block)) else 0)
-        running_sizes = list(accumulate([row_bytes + len(row[KEY]) + len(row[VALUE]) for row in block]))
+        lease_bytes = _lease_column(1).size if any(map(_LEASE, block)) else 0
+        running_sizes = list(accumulate([size + lease_bytes for size in sizes] if lease_bytes else sizes))
         count = min(bisect_left(running_sizes, BLOCK_BYTES_MAX) + 1, len(block))
 
         # Rows that would begin another overflow page are left to the next block, unless no row would remain.
@@ -83,10 +87,12 @@ def divide(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[Pas
 
         yield block[:count]
         first += count
+        del sizes[:count], referenced_sizes[:count]
 
 
 def _referenced_bytes(rows: Sequence[PastFields]) -> list[int]:
     """Return the size of the value that each version references, or 0 for a version that contains its value."""
+    # A negative version number marks a `REFERENCE`.
     return [REFERENCE.unpack(row[VALUE])[1] if row[VERSION] < 0 else 0 for row in rows]
 
 

@@ -7,8 +7,7 @@ Rule 2: A delete removes the key from both tiers. There are no tombstones, so a 
 Rule 3: The ledger's totals cover exactly the rows that are not hidden.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import compress
 from math import ceil, isqrt
 from typing import Any, Final, NamedTuple
@@ -48,19 +47,11 @@ _MEAN_KEY_BYTES_QUERY: Final = f"""SELECT coalesce(avg(
 _SUMMED_ROWS: Final = 1 << 14
 """The number of rows that one query of `summarize` covers. SQLite concatenates their keys in memory."""
 
+type IndexEntry = tuple[int, int, int, int, int]
+"""The fields of an index row that are needed to replace it: its mod revision, value CRC, id, size and weight.
 
-class IndexEntry(NamedTuple):
-    """The fields of an index row that are needed to replace it."""
-
-    mod_revision: int
-    value_crc: int
-    id: int
-    size: int
-    weight: int
-
-
-_entry_of: Final[Callable[[Iterable[int]], IndexEntry]] = partial(tuple.__new__, IndexEntry)
-"""Builds an `IndexEntry` twice as fast as its constructor."""
+This is a plain tuple for speed, because a flush creates one for each key that it replaces or deletes.
+"""
 
 
 class Summary(NamedTuple):
@@ -103,7 +94,7 @@ def find(
             where, parameters = _covering(connection, tier, part) if may_be_range_delete else _among(part)
             source = f"{tier} WHERE {where}"
             present, *numbers = select_columns(connection, ("key",), fields, source, parameters, store_name)
-            entries = zip(present, map(_entry_of, zip(*numbers, strict=True)), strict=True)
+            entries = zip(present, zip(*numbers, strict=True), strict=True)
             found.update(compress(entries, map(changes.__contains__, present)))
     return found
 
@@ -154,7 +145,8 @@ def write(
 
     # A key that is replaced stays in the sum of the keys.
     added = Summary(len(rows), index_weights(rows), key_sum(written - replaced.keys()))
-    removed = Summary(len(replaced), sum([entry.weight for entry in replaced.values()]), key_sum(deleted))
+    replaced_weights = sum([weight for _revision, _value_crc, _id, _size, weight in replaced.values()])
+    removed = Summary(len(replaced), replaced_weights, key_sum(deleted))
     add_to_ledger(ledger, added)
     add_to_ledger(ledger, removed, sign=-1)
 

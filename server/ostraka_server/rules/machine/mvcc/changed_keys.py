@@ -16,10 +16,10 @@ class ChangedKeys:
 
     def __init__(self, changes: Sequence[Place | KeyChange], *, are_deletes: bool) -> None:
         """Record one or more changes, which may be in any order."""
-        # A change begins with its place, which is its revision and its key. The places are sorted by key.
-        places = sorted((change[:2] for change in changes), key=itemgetter(1))
-        keys = [key for _, key in places]
-        revisions = [revision for revision, _ in places]
+        # A change begins with its place, which is its revision and its key.
+        by_key = sorted(changes, key=itemgetter(1))
+        revisions = [change[0] for change in by_key]
+        keys = [change[1] for change in by_key]
 
         self.lowest = keys[0]
         self.highest = keys[-1]

@@ -119,13 +119,12 @@ class Overlay:
         self._past_bytes += past_bytes
         return put
 
-    def delete(self, rows: Sequence[Row], revision: int) -> None:
-        """Store tombstones for distinct keys, whose current `rows` end at `revision`."""
+    def delete(self, rows: Sequence[tuple[bytes, bytes, int, int, int, int]], revision: int) -> None:
+        """Store tombstones for distinct keys, whose current `rows` end at `revision`. A row may be a plain tuple."""
         known = self.rows
         rows_bytes = 0
         past_bytes = 0
-        for row in rows:
-            key, value, created, modified, version, lease = row
+        for key, value, created, modified, version, lease in rows:
             if key in known:
                 rows_bytes -= len(value)
             else:

@@ -208,3 +208,23 @@ def test_large_runs_are_not_rewritten(monkeypatch: pytest.MonkeyPatch) -> None:
         store.write(Delta({}, [row], {}, MachineState(slot, 2 * slot + 1, bytes(16), HIGHEST)))
     assert runs_of(store) == [(5, 2), (7, 1), (9, 1), (11, 1), (13, 1)]
     store.close()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_block_does_not_depend_on_the_blocks_before_it(seed: int) -> None:
+    random = Random(seed)
+
+    def version(number: int) -> PastRow:
+        lease = int(random.random() < 0.01)
+        if random.random() < 0.7:
+            size = blocks.REFERENCED_BYTES_MAX // 2 if random.random() < 0.05 else 2000
+            return PastRow(b"%04d" % number, blocks.REFERENCE.pack(number, size, 0), 2, 2, -1, lease, 3)
+        return PastRow(b"%04d" % number, bytes(random.choice((0, 100, 1000, 5000))), 2, 2, 1, lease, 3)
+
+    rest = [version(number) for number in range(600)]
+    for block in list(blocks.divide(rest, 8192)):
+        assert block == next(blocks.divide(rest, 8192))
+        referenced = [blocks.REFERENCE.unpack(row.value)[1] for row in block[:-1] if row.version < 0]
+        assert sum(referenced) < blocks.REFERENCED_BYTES_MAX
+        rest = rest[len(block) :]
+    assert not rest
