@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from bench.survey.catalog import CONSTANT, ETCD, LINEAR, row
-from bench.survey.rows.queues import NO_GROUPS
+from bench.survey.rows.queues import NO_GROUPS, NO_KEYS, fill_groups, start_job
 from bench.survey.side import OSTRAKA, VALUE, Side, program, run
 from ostraka.testing import Cluster
 
@@ -138,6 +138,19 @@ def queue_work(side: Side, jobs: int) -> None:
 def queue_put_into_a_group(side: Side, earlier: int) -> None:
     side.client.queue(side.name).put_many([VALUE] * earlier, group=None if side.is_baseline else "group")
     options = "" if side.is_baseline else " --group group"
+    _time(side, "queue put {name} value" + options, repetitions=SHORT_REPETITIONS)
+
+
+@row(3, LINEAR, NO_GROUPS)
+def queue_work_on_groups(side: Side, groups: int) -> None:
+    fill_groups(side, groups)
+    _time(side, "queue work {name} builtins:id --burst")
+
+
+@row(500, CONSTANT, NO_KEYS)
+def queue_put_a_successor(side: Side, earlier: int) -> None:
+    start_job(side).put_many([VALUE] * earlier)
+    options = "" if side.is_baseline else " --dedup-key key"
     _time(side, "queue put {name} value" + options, repetitions=SHORT_REPETITIONS)
 
 

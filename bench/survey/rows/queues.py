@@ -11,6 +11,7 @@ from ostraka import Queue
 
 THREADS = 32
 NO_GROUPS = "no groups"
+NO_KEYS = "no keys"
 
 
 def cycle(queue: Queue, count: int) -> None:
@@ -24,6 +25,22 @@ def cycle(queue: Queue, count: int) -> None:
 def group_name(side: Side, number: int) -> bytes | None:
     """Return the name of a group. The jobs of a baseline have none."""
     return None if side.is_baseline else b"group%d" % number
+
+
+def fill_groups(side: Side, groups: int) -> Queue:
+    """Create the queue of this run, with 10 jobs in each group."""
+    queue = side.client.queue(side.name)
+    for number in range(groups):
+        queue.put_many([VALUE] * 10, group=group_name(side, number))
+    return queue
+
+
+def start_job(side: Side) -> Queue:
+    """Create the queue of this run, in which a job with the deduplication key "key" runs until the run ends."""
+    queue = side.client.queue(side.name)
+    queue.put(VALUE, key="key")
+    side.cleanup.enter_context(queue.take(timeout=TIMEOUT_S))
+    return queue
 
 
 def _compare(
@@ -153,9 +170,7 @@ async def put_into_groups_with_100_tasks(side: Side, count: int) -> None:
 
 @row(10, LINEAR, NO_GROUPS)
 def run_groups_with_32_threads(side: Side, groups: int) -> None:
-    queue = side.client.queue(side.name)
-    for number in range(groups):
-        queue.put_many([VALUE] * 10, group=group_name(side, number))
+    queue = fill_groups(side, groups)
     with side.writing():
         queue.run(lambda job: None, concurrency=THREADS, burst=True)
 
@@ -169,7 +184,7 @@ def take_from_a_long_group(side: Side, count: int) -> None:
             queue.take(timeout=TIMEOUT_S).ack()
 
 
-@row(10, LINEAR, "no keys")
+@row(10, LINEAR, NO_KEYS)
 def successors(side: Side, count: int) -> None:
     """Each job is added while the previous one with its deduplication key is running."""
     queue = side.client.queue(side.name)
@@ -179,3 +194,37 @@ def successors(side: Side, count: int) -> None:
         for _ in range(count):
             with queue.take(timeout=TIMEOUT_S):
                 put()
+
+
+@row(30, LINEAR, NO_KEYS)
+async def successors_with_10_tasks(side: Side, count: int) -> None:
+    queue = side.aio.queue(side.name)
+
+    async def put(name: bytes) -> None:
+        await queue.put(name, key=None if side.is_baseline else name)
+
+    async def repeat(_: int) -> None:
+        async with queue.take(timeout=TIMEOUT_S) as job:
+            await put(job.value)
+
+    await in_tasks(10, 10, lambda number: put(b"key%d" % number))
+    with side.writing():
+        await in_tasks(10, count, repeat)
+
+
+@row(3, LINEAR, "no schedules")
+async def periodic_jobs_for_3_s(side: Side, count: int) -> None:
+    """Each schedule adds a job per second. A baseline puts as many jobs itself."""
+    queue = side.aio.queue(side.name)
+    values = [b"%d" % number for number in range(count)]
+
+    async def handle(job: object) -> None:
+        pass
+
+    with side.writing():
+        every = {} if side.is_baseline else dict.fromkeys(values, 1)
+        worker = asyncio.create_task(queue.run(handle, every=every, stop_on_sigterm=False))
+        for _ in range(3):
+            await asyncio.gather(asyncio.sleep(1), *(queue.put(value) for value in values if side.is_baseline))
+        queue.stop()
+        await worker

@@ -7,7 +7,7 @@ import grpc
 
 from bench.survey.catalog import ETCD, LINEAR, row
 from bench.survey.etcd_client import ANY_MESSAGE_SIZE, end_of
-from bench.survey.rows.queues import NO_GROUPS, cycle, group_name
+from bench.survey.rows.queues import NO_GROUPS, NO_KEYS, cycle, group_name, start_job
 from bench.survey.rows.transactions import ONE_SHARD, hot_keys
 from bench.survey.side import VALUE, Side, in_threads
 from ostraka.v1 import (
@@ -134,3 +134,14 @@ def enqueue_into_groups_with_16_threads(side: Side, count: int) -> None:
     requests = [queue_pb2.EnqueueJobRequest(put=put, group=group) for group in groups]
     with side.writing():
         in_threads(16, count, lambda number: stub.Enqueue(requests[number]))
+
+
+@row(100, LINEAR, NO_KEYS)
+def enqueue_a_successor_with_16_threads(side: Side, count: int) -> None:
+    """The first call adds the successor of a running job, and that successor absorbs the other calls."""
+    start_job(side)
+    stub = _stub(side, queue_pb2_grpc.QueueStub)
+    key = b"" if side.is_baseline else b"key"
+    put = queue_pb2.PutJobRequest(queue=side.name.encode(), value=VALUE, deduplication_key=key)
+    with side.writing():
+        in_threads(16, count, lambda _: stub.Enqueue(queue_pb2.EnqueueJobRequest(put=put)))
