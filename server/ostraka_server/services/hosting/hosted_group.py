@@ -115,7 +115,7 @@ class HostedGroup:
         )
 
         self.verification = DeferredVerification(group, files, self.rebuilder.installer, node)
-        self.reclaimer = Reclaimer(group.applier, self.flusher, node.store_runner, clock, node.upkeep_queue)
+        self.reclaimer = Reclaimer(group.applier, self.flusher, node.store_runner, clock, node.upkeep)
         self.compactor = Compactor(group, node.config.history, clock, lambda: self.store.history.parts)
         self.load = ReplicaLoad(group, clock)
         node.driver.add(self)

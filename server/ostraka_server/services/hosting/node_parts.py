@@ -13,7 +13,7 @@ from ostraka_server.replica.calls.call import Call
 from ostraka_server.replica.disk.log import AcceptorLog, RecoveredGroup
 from ostraka_server.replica.driver.driver import Driver
 from ostraka_server.replica.shard.budgets import MemoryBudget
-from ostraka_server.replica.shard.checkpoint.reclaimer import Reclaimer
+from ostraka_server.replica.shard.checkpoint.reclaimer import NodeUpkeep
 from ostraka_server.replica.shard.group import Group
 from ostraka_server.replica.shard.reservations.memory import ReservedMemory
 from ostraka_server.replica.shard.running_clock import RunningClock
@@ -68,7 +68,7 @@ class NodeParts:
     reserved_memory: ReservedMemory
     space: Space
     copies: CopyQueue
-    upkeep_queue: list[Reclaimer]
+    upkeep: NodeUpkeep
     services: NodeServices
 
 

@@ -36,6 +36,7 @@ from ostraka_server.replica.disk.store import ConnectionFactory
 from ostraka_server.replica.driver.driver import Driver
 from ostraka_server.replica.driver.outbox import MessageTransport
 from ostraka_server.replica.shard.budgets import MemoryBudget
+from ostraka_server.replica.shard.checkpoint.reclaimer import NodeUpkeep
 from ostraka_server.replica.shard.divergence import DigestCheck
 from ostraka_server.replica.shard.group import Group
 from ostraka_server.replica.shard.reservations.expired_clients import ExpiredClients
@@ -213,7 +214,7 @@ class Replicas:
             reserved_memory=ReservedMemory(),
             space=self.reserve,
             copies=CopyQueue(config.placement.copy_bytes_per_s, self._clock, self._round_trip_to),
-            upkeep_queue=[],
+            upkeep=NodeUpkeep(),
             services=self,
         )
 

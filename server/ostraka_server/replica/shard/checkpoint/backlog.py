@@ -8,6 +8,8 @@ Rule 3: The upkeep is *behind* once the pressure has been at least 1 for `BEHIND
 again. Only then does the replica ask for a limit on the writes.
 Rule 4: That limit is the rate at which the upkeep frees space, divided by the square of the pressure. The pressure thus
 settles where the writes add as much as the upkeep frees, however much space a written byte takes.
+Rule 5: The minimums of the allowance and of that rate are a node's. The stores whose upkeep has work divide them,
+because they also divide its thread. Many small stores would otherwise waste a multiple of their size.
 """
 
 from math import inf
@@ -76,15 +78,12 @@ On a busy node, even a small step is slow, because it waits for the GIL. Smaller
 """
 
 
-def allowance(needed_bytes: int) -> float:
-    """Return the space that a store may waste if its data and its readable history take `needed_bytes`."""
-    return max(ALLOWED_BYTES_MIN, ALLOWED_SHARE * needed_bytes)
-
-
 class GarbageBacklog:
     """Tracks how far the upkeep of one store is behind its writes."""
 
-    def __init__(self, now: float) -> None:
+    def __init__(self, now: float, working: set[GarbageBacklog]) -> None:
+        """All backlogs of a node share `working`. Each is in it from an `observe` until the next `clear`."""
+        self._working = working
         self._pressure = 0.0
         self._overdue_bytes = 0.0
         self._used_bytes: int | None = None
@@ -96,6 +95,7 @@ class GarbageBacklog:
 
     def observe(self, used_bytes: int, garbage_bytes: int, now: float) -> None:
         """Record the size of the store and of its garbage. Call this before and after each step of the upkeep."""
+        self._working.add(self)
         growth = 0 if self._used_bytes is None else used_bytes - self._used_bytes
         self._used_bytes = used_bytes
         added_bytes = max(0, growth)
@@ -104,7 +104,7 @@ class GarbageBacklog:
 
         overdue_bytes = self._overdue_bytes + CATCH_UP_FACTOR * added_bytes - freed_bytes
         self._overdue_bytes = min(max(0, overdue_bytes), garbage_bytes)
-        self._pressure = self._overdue_bytes / allowance(used_bytes - garbage_bytes)
+        self._pressure = self._overdue_bytes / self.allowance(used_bytes - garbage_bytes)
 
         self._pressed_since = min(self._pressed_since, now) if self._pressure >= 1 else inf
         if now >= self._pressed_since + BEHIND_AFTER_S:
@@ -114,18 +114,28 @@ class GarbageBacklog:
 
     def clear(self) -> None:
         """Forget the pressure, because the upkeep has no work or cannot run. Slower writes would not help it."""
+        self._working.discard(self)
         self._pressure = 0.0
         self._overdue_bytes = 0.0
         self._used_bytes = None
         self._pressed_since = inf
         self._is_behind = False
 
+    def allowance(self, needed_bytes: int) -> float:
+        """Return the space that the store may waste if its data and its readable history take `needed_bytes`."""
+        return max(self._share * ALLOWED_BYTES_MIN, ALLOWED_SHARE * needed_bytes)
+
+    @property
+    def _share(self) -> float:
+        """This store's share of the node's minimums."""
+        return 1 / max(1, len(self._working))
+
     @property
     def write_limit(self) -> float:
         """The bytes of data per second that the shard should accept. It is infinite unless the upkeep is behind."""
         if not self._is_behind:
             return inf
-        return max(self._freed.per_s, FREED_BYTES_PER_S_MIN) / self._pressure**2
+        return max(self._freed.per_s, self._share * FREED_BYTES_PER_S_MIN) / self._pressure**2
 
     def effort(self, *, is_written: bool, is_disk_low: bool) -> Effort:
         """Return the effort for the next step."""

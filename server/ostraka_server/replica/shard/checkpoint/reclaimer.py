@@ -16,6 +16,7 @@ jobs except reclaiming. When a sweep has ended, the later jobs precede the next 
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from math import inf
@@ -28,7 +29,7 @@ from ostraka_server.base.metrics.histogram import seconds
 from ostraka_server.base.runner import Pace, Runner
 from ostraka_server.replica.disk.store import DamagedStore, DiskFull, VerificationInterrupted
 from ostraka_server.replica.shard.applier import Applier
-from ostraka_server.replica.shard.checkpoint.backlog import Effort, GarbageBacklog, allowance
+from ostraka_server.replica.shard.checkpoint.backlog import Effort, GarbageBacklog
 from ostraka_server.replica.shard.checkpoint.flusher import Flusher
 from ostraka_server.replica.shard.checkpoint.interface import Checkpoint
 
@@ -123,21 +124,25 @@ class _ScrubRetries:
         self._wake()
 
 
+@dataclass(frozen=True, slots=True)
+class NodeUpkeep:
+    """The state that all reclaimers of a node share."""
+
+    scrubs: list[Reclaimer] = field(default_factory=list)
+    """The queue in which those that have a store to scrub take turns."""
+    working: set[GarbageBacklog] = field(default_factory=set)
+    """The backlogs of those that have work."""
+
+
 class Reclaimer:
     """Maintains one group's store in the background."""
 
-    def __init__(
-        self, applier: Applier, flusher: Flusher, runner: Runner, clock: Clock, queue: list[Reclaimer]
-    ) -> None:
-        """Create the reclaimer.
-
-        All reclaimers of a node share `queue`. Those that have a store to scrub take turns in it.
-        """
+    def __init__(self, applier: Applier, flusher: Flusher, runner: Runner, clock: Clock, node: NodeUpkeep) -> None:
         self._applier = applier
         self._flusher = flusher
         self._runner = runner
         self._clock = clock
-        self._queue = queue
+        self._queue = node.scrubs
         self._reclaimed: _GarbageState | None = None
         """The state in which `_reclaim` last found no work."""
         self._no_foreign_keys_in: tuple[Checkpoint, tuple[bytes, bytes]] | None = None
@@ -148,7 +153,7 @@ class Reclaimer:
         """Whether a sweep has just ended, so that the later jobs come first."""
         self._swept_range = _ALL_KEYS
         """The key range for which `_sweep` last ended a sweep or found no work."""
-        self._backlog = GarbageBacklog(clock.now())
+        self._backlog = GarbageBacklog(clock.now(), node.working)
         self._is_disk_low = False
         self._lacked_space = False
         """Whether the last step has failed for lack of disk space."""
@@ -177,6 +182,7 @@ class Reclaimer:
                 await self._wait_for_work()
                 self._is_swept = False
         finally:
+            self._backlog.clear()
             self._leave_queue()
             self._scrub_retries.close()
 
@@ -413,7 +419,7 @@ class Reclaimer:
 
         # Steady writes reuse only what the upkeep keeps freeing, and not the slack that an earlier peak has left.
         slack_bytes = store.trimmer.slack_bytes
-        if store.used_bytes + slack_bytes > self._used_bytes_max + allowance(self._used_bytes_max):
+        if store.used_bytes + slack_bytes > self._used_bytes_max + self._backlog.allowance(self._used_bytes_max):
             return False
 
         flushed_bytes = self._flusher.flushed_bytes - self._flushed_bytes_at_trim

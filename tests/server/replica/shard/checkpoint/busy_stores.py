@@ -78,13 +78,10 @@ def _size_without_copying(factory: MemoryFactory) -> int:
 
 def scale_to(load: Load, monkeypatch) -> None:
     scale = load.bytes_per_s / REAL_BYTES_PER_S
-    for module, name in (
-        (backlog, "ALLOWED_BYTES_MIN"),
-        (compaction, "BUSY_HISTORY_BYTES"),
-        (past, "MERGED_BYTES_MAX"),
-    ):
+    for module, name in (compaction, "BUSY_HISTORY_BYTES"), (past, "MERGED_BYTES_MAX"):
         monkeypatch.setattr(module, name, scale * getattr(module, name) / load.shards)
-    monkeypatch.setattr(backlog, "FREED_BYTES_PER_S_MIN", scale * backlog.FREED_BYTES_PER_S_MIN)
+    for name in "ALLOWED_BYTES_MIN", "FREED_BYTES_PER_S_MIN":
+        monkeypatch.setattr(backlog, name, scale * getattr(backlog, name))
     for module in history_sizes, sweeping, versions:
         monkeypatch.setattr(module, "BUCKET_BITS", 3)
     monkeypatch.setattr(MemoryFactory, "size", property(_size_without_copying))

@@ -16,7 +16,7 @@ class Observed:
     def __init__(self, garbage_mib: int = 0) -> None:
         self.now = 0.0
         self.garbage_bytes = garbage_mib * MIB
-        self.backlog = GarbageBacklog(self.now)
+        self.backlog = GarbageBacklog(self.now, set())
         self.change(0)
 
     def change(self, garbage_mib: float, *, seconds: float = 0.0) -> None:
@@ -68,7 +68,7 @@ def test_an_old_backlog_becomes_overdue_if_it_does_not_shrink():
 
 
 def test_new_data_is_no_backlog():
-    backlog = GarbageBacklog(0.0)
+    backlog = GarbageBacklog(0.0, set())
     for second in range(100):
         backlog.observe(second * 100 * MIB, 0, second)
     assert backlog.effort(is_written=True, is_disk_low=False) == YIELDING
@@ -93,3 +93,18 @@ def test_the_limit_follows_the_pressure_until_the_upkeep_has_caught_up():
     assert store.effort == FULL
     store.change(-10)
     assert (store.effort, store.backlog.write_limit) == (YIELDING, inf)
+
+
+@pytest.mark.parametrize("stores", [1, 16, 128])
+def test_many_small_stores_together_may_waste_and_write_as_much_as_one(stores):
+    working = set()
+    backlogs = [GarbageBacklog(0.0, working) for _ in range(stores)]
+    for garbage_mib, now in (0, 0.0), (16, 0.0), (16, BEHIND_AFTER_S):
+        for backlog in backlogs:
+            backlog.observe((1 + garbage_mib) * MIB // stores, garbage_mib * MIB // stores, now)
+    assert sum(backlog.allowance(MIB // stores) for backlog in backlogs) == 8 * MIB
+    assert sum(backlog.write_limit for backlog in backlogs) == MIB / 4
+
+    for backlog in backlogs[1:]:
+        backlog.clear()
+    assert backlogs[0].allowance(MIB // stores) == 8 * MIB

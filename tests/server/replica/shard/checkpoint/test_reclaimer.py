@@ -18,6 +18,7 @@ from ostraka_server.replica.shard.checkpoint.reclaimer import (
     RETRY_S,
     SCRUB_PAUSE_S,
     TRIM_INTERVAL_S,
+    NodeUpkeep,
     Reclaimer,
 )
 from ostraka_server.rules.machine import Machine
@@ -88,11 +89,11 @@ class GarbageBase(DictBase):
 class ReclaimedGroup:
     """A group with its flusher and its running reclaimer."""
 
-    def __init__(self, clock: VirtualClock, queue: list[Reclaimer] | None = None) -> None:
+    def __init__(self, clock: VirtualClock, node: NodeUpkeep | None = None) -> None:
         self.base, self.runner = GarbageBase(), SlowRunner()
         self.group = new_group(base=self.base)
         self.flusher = Flusher(self.group.applier, self.base, self.runner, clock, 1.0, 10)
-        self.reclaimer = Reclaimer(self.group.applier, self.flusher, self.runner, clock, [] if queue is None else queue)
+        self.reclaimer = Reclaimer(self.group.applier, self.flusher, self.runner, clock, node or NodeUpkeep())
         self.task = asyncio.create_task(self.reclaimer.run())
 
     def apply(self) -> None:
@@ -218,8 +219,8 @@ def test_batches_grow_while_they_are_fast_and_shrink_when_they_are_slow(compacte
 
 @virtual_time
 async def test_an_interrupted_scrub_gives_up_its_turn_and_is_repeated_with_backoff(clock: VirtualClock) -> None:
-    queue: list[Reclaimer] = []
-    first, second = ReclaimedGroup(clock, queue), ReclaimedGroup(clock, queue)
+    node = NodeUpkeep()
+    first, second = ReclaimedGroup(clock, node), ReclaimedGroup(clock, node)
     first.base.scrub_steps = second.base.scrub_steps = 3
     first.base.failure = VerificationInterrupted("it", "it was killed")
     await clock.sleep(8.0)
@@ -416,8 +417,8 @@ async def test_a_sweep_is_reconsidered_after_a_flush_and_when_the_disk_becomes_f
 @pytest.mark.parametrize("ending", ["finishes", "is closed", "is damaged"])
 @virtual_time
 async def test_the_replicas_of_a_node_are_scrubbed_one_at_a_time(clock: VirtualClock, ending: str) -> None:
-    queue: list[Reclaimer] = []
-    first, second = ReclaimedGroup(clock, queue), ReclaimedGroup(clock, queue)
+    node = NodeUpkeep()
+    first, second = ReclaimedGroup(clock, node), ReclaimedGroup(clock, node)
     first.base.scrub_steps = second.base.scrub_steps = 8
     await clock.sleep(4.5 * SCRUB_PAUSE_S)
     assert (first.base.scrub_steps, second.base.scrub_steps) == (3, 8)
@@ -426,7 +427,7 @@ async def test_the_replicas_of_a_node_are_scrubbed_one_at_a_time(clock: VirtualC
     elif ending == "is damaged":
         first.base.failure = DamagedStore("it", "gone")
     await clock.sleep(1.0)
-    assert not second.base.is_scrubbing and not queue
+    assert not second.base.is_scrubbing and not node.scrubs
     await first.stop()
     await second.stop()
 
