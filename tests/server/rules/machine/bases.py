@@ -175,7 +175,7 @@ class DictBase:
 
     is_measuring = is_sweeping = False
     progress = None
-    index_bytes = slack_bytes = size_bytes = used_bytes = 0
+    index_bytes = slack_bytes = size_bytes = used_bytes = wal_bytes = 0
 
     @property
     def garbage(self) -> DictBase:

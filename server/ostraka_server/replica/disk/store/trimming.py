@@ -32,6 +32,8 @@ class Trimmer:
         self._scrub = scrub
         self.slack_bytes = 0
         """The space that `trim` would return to the file system, or 0 if it is not worth trimming."""
+        self.wal_bytes = 0
+        """The size of the WAL file, which is that of the largest transaction since it was truncated."""
 
     @property
     def has_slack(self) -> bool:
@@ -39,10 +41,11 @@ class Trimmer:
         return self.slack_bytes > 0
 
     def measure(self) -> None:
-        """Update `slack_bytes`. Call this after each commit. Raises apsw.Error, OSError."""
+        """Update `slack_bytes` and `wal_bytes`. Call this after each commit. Raises apsw.Error, OSError."""
         factory = self._factory
+        self.wal_bytes = factory.wal_size
         needed_pages = _pragma(self._writer, "page_count") - _releasable_pages(self._writer)
-        unused_bytes = max(factory.size - needed_pages * _pragma(self._writer, "page_size"), factory.wal_size)
+        unused_bytes = max(factory.size - needed_pages * _pragma(self._writer, "page_size"), self.wal_bytes)
         self.slack_bytes = unused_bytes if unused_bytes > factory.slack_allowed else 0
 
     def trim(self, pages_max: int) -> bool:

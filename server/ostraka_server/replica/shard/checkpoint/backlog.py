@@ -24,6 +24,9 @@ ALLOWED_BYTES_MIN = 8 << 20
 It leaves a margin below a factor of 2: the pressure settles above 1, and garbage takes more pages than its estimate.
 """
 
+WAL_SHARE: Final = 1 / 3
+"""The share of the allowance that the WAL may keep under pressure."""
+
 CATCH_UP_FACTOR: Final = 1.5
 """The garbage that becomes overdue for each byte that a flush adds. With 1, an old backlog would never shrink."""
 
@@ -124,6 +127,13 @@ class GarbageBacklog:
     def allowance(self, needed_bytes: int) -> float:
         """Return the space that the store may waste if its data and its readable history take `needed_bytes`."""
         return max(self._share * ALLOWED_BYTES_MIN, ALLOWED_SHARE * needed_bytes)
+
+    def is_wal_too_large(self, wal_bytes: int, used_bytes: int) -> bool:
+        """Return whether to truncate the store's WAL now, although the next flush will have to extend it again.
+
+        The flushes of a saturated node are large, and each of many small stores would keep a WAL of that size.
+        """
+        return self._pressure > RELAXED_PRESSURE and wal_bytes > WAL_SHARE * self.allowance(used_bytes)
 
     @property
     def _share(self) -> float:

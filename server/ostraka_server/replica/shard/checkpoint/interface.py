@@ -48,6 +48,10 @@ class Trimmer(Protocol):
     def slack_bytes(self) -> int:
         """The space that `trim` would return."""
 
+    @property
+    def wal_bytes(self) -> int:
+        """The size of the WAL file."""
+
     def trim(self, pages_max: int) -> bool:
         """Return up to `pages_max` unused pages. Return whether to call this again."""
 

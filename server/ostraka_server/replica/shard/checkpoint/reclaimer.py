@@ -285,6 +285,9 @@ class Reclaimer:
         self._observe(store)
         try:
             pause_s = await self._step(store)
+            may_truncate = self._may_write and store.scrub.progress is None
+            if may_truncate and self._backlog.is_wal_too_large(store.trimmer.wal_bytes, store.used_bytes):
+                await self._truncate_wal(store)
         except DamagedStore as damage:
             self._applier.report_damage(damage)
             return PAUSE_S
@@ -351,7 +354,10 @@ class Reclaimer:
         self._step_blocks.clear()
         self._leave_queue()
         with suppress(DiskFull, DamagedStore):  # The next step finds the damage again.
-            await self._runner.run(lambda: store.trimmer.trim(0))  # A trim of no pages only truncates the WAL.
+            await self._truncate_wal(store)
+
+    async def _truncate_wal(self, store: Checkpoint) -> None:
+        await self._runner.run(lambda: store.trimmer.trim(0))  # A trim of no pages does nothing else.
 
     async def _reclaim(self, store: Checkpoint) -> bool:
         """Delete some compacted row versions and keys left over from a split. Return whether more remain."""

@@ -108,3 +108,9 @@ def test_many_small_stores_together_may_waste_and_write_as_much_as_one(stores):
     for backlog in backlogs[1:]:
         backlog.clear()
     assert backlogs[0].allowance(MIB // stores) == 8 * MIB
+
+
+def test_a_wal_is_too_large_only_under_pressure_and_relative_to_its_store():
+    assert not Observed().backlog.is_wal_too_large(NEEDED, NEEDED)
+    assert not behind().backlog.is_wal_too_large(NEEDED // 50, NEEDED)
+    assert behind().backlog.is_wal_too_large(NEEDED // 10, NEEDED)

@@ -330,6 +330,26 @@ async def test_slack_beyond_the_recent_peak_is_trimmed_under_steady_writes(
     await rig.stop()
 
 
+@pytest.mark.parametrize(("garbage_bytes", "trims"), [(0, 0), (8 << 20, 1)])
+@virtual_time
+async def test_a_large_wal_is_truncated_under_pressure_before_a_trim_is_due(
+    clock, monkeypatch, garbage_bytes, trims
+) -> None:
+    set_reclaimable(monkeypatch, 7)
+    rig = ReclaimedGroup(clock)
+
+    def reclaim_beside_a_flush(revision, blocks):
+        rig.base.used_bytes = rig.base.wal_bytes = 8 << 20
+        rig.base.size_bytes = garbage_bytes
+        rig.base.reclaim = lambda revision, blocks: False
+        return True
+
+    rig.base.reclaim = reclaim_beside_a_flush
+    await clock.sleep(1.0)
+    assert len(rig.base.trims) == trims
+    await rig.stop()
+
+
 @pytest.mark.parametrize(("is_written", "is_low", "yields"), [(True, False, True), (True, True, False), (False,) * 3])
 @virtual_time
 async def test_upkeep_takes_short_steps_and_long_pauses_only_beside_writes(
