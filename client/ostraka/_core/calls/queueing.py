@@ -16,8 +16,7 @@ SAMPLES: Final = 5
 """The number of batches in that median. It ignores a quick one on a busy node, and a read from a distant replica."""
 _NO_QUEUE: Final = (0.0,) * SAMPLES
 VARIATION_SHARE: Final = 0.15
-DISTANT_S: Final = 0.02
-"""Distant reads wait to share a round trip, so from this duration on, an excess below that share is no queue."""
+"""A batch that exceeds the fastest by at most this share has not queued. Distant reads wait to share a round trip."""
 PERIOD_S: Final = 5.0
 """The fastest batch is remembered until the end of the next period, because a leader can move to a distant node."""
 
@@ -45,8 +44,7 @@ class Queueing[Destination]:
 
         unqueued_s = min(fastest_s, self._earlier_fastest_s.get(destination, inf))
         excess_s = took_s - unqueued_s
-        is_variation = unqueued_s >= DISTANT_S and excess_s <= VARIATION_SHARE * unqueued_s
-        queued_s = 0.0 if is_variation else excess_s
+        queued_s = excess_s if excess_s > VARIATION_SHARE * unqueued_s else 0.0
         self._queued_s[destination] = queued_s, *self._queued_s.get(destination, _NO_QUEUE)[:-1]
 
     def linger_s(self, destination: Destination) -> float:

@@ -8,7 +8,7 @@ from statistics import median
 
 import pytest
 
-from ostraka._core.calls.queueing import LINGER_FACTOR, PERIOD_S, SAMPLES, Queueing
+from ostraka._core.calls.queueing import LINGER_FACTOR, PERIOD_S, SAMPLES, VARIATION_SHARE, Queueing
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.cluster import client_of
 from tests.rigs.transport.real_node import NodeTransport
@@ -100,6 +100,18 @@ def test_only_the_time_beyond_the_fastest_batch_of_the_same_destination_counts()
 
     assert queueing.linger_s("far") == queueing.linger_s("unused") == 0
     assert queueing.linger_s("near") == pytest.approx(LINGER_FACTOR * 0.002)
+
+
+@pytest.mark.parametrize("fastest_s", [0.001, 0.120])
+def test_a_small_share_beyond_the_fastest_batch_is_no_queue_at_any_distance(fastest_s):
+    queueing = Queueing[str]()
+    record(queueing, "shard", at=0, took_s=fastest_s)
+
+    record(queueing, "shard", at=0, took_s=(1 + VARIATION_SHARE / 2) * fastest_s)
+    assert queueing.linger_s("shard") == 0
+
+    record(queueing, "shard", at=0, took_s=(1 + 2 * VARIATION_SHARE) * fastest_s)
+    assert queueing.linger_s("shard") > 0
 
 
 @pytest.mark.parametrize(("usual_s", "rare_s"), [(0.04, 0.08), (0.08, 0.04)])
