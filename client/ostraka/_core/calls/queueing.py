@@ -5,6 +5,9 @@ sooner. Without a queue, holding a batch back only adds to its latency, which be
 
 The time for which a batch has queued is its duration minus that of the fastest recent batch to the same destination.
 Distance therefore does not count as queueing.
+
+A client with only a few calls in flight has not caused the queue, and has too little to combine to shorten it. Holding
+such a call back would make it wait in the queue twice: first behind the previous batch, and then in its own.
 """
 
 from math import inf
@@ -12,6 +15,8 @@ from typing import Final
 
 LINGER_FACTOR: Final = 4.0
 """A batch is held back for at most this multiple of the median time for which batches queue."""
+WAITING_CALLS_MIN: Final = 4
+"""No batch is held back while fewer calls of its kind wait for their results, including its own."""
 SAMPLES: Final = 5
 """The number of batches in that median. It ignores a quick one on a busy node, and a read from a distant replica."""
 _NO_QUEUE: Final = (0.0,) * SAMPLES
@@ -47,8 +52,10 @@ class Queueing[Destination]:
         queued_s = excess_s if excess_s > VARIATION_SHARE * unqueued_s else 0.0
         self._queued_s[destination] = queued_s, *self._queued_s.get(destination, _NO_QUEUE)[:-1]
 
-    def linger_s(self, destination: Destination) -> float:
+    def linger_s(self, destination: Destination, waiting_calls: int) -> float:
         """Return for how long after a batch was sent the next one should wait for its response."""
+        if waiting_calls < WAITING_CALLS_MIN:
+            return 0.0
         return LINGER_FACTOR * sorted(self._queued_s.get(destination, _NO_QUEUE))[SAMPLES // 2]
 
     def _begin_period(self, now: float) -> None:
