@@ -122,7 +122,7 @@ async def floor_of_appends(client: Client) -> int:
     Raises:
         Retryable: A shard did not respond in time.
     """
-    return max(description.floor_of_appends for description in await _describe_shards(client))
+    return max((description.floor_of_appends for description in await _describe_shards(client)), default=0)
 
 
 async def _describe_shards(client: Client) -> list[pb.ShardDescription]:
