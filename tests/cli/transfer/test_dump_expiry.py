@@ -50,7 +50,10 @@ async def hold_every_recipe(client: Client) -> list[object]:
     waiting = [asyncio.create_task(wait) for wait in waits]
     for task in waiting:
         ignore_outcome(task)  # It fails when the client is closed.
-    return [await queue.take(), permits, waiting]
+
+    running = await queue.take()
+    await queue.put("successor", key=NAME)
+    return [running, permits, waiting]
 
 
 async def expiries(client: Client) -> dict[bytes, float | None]:
