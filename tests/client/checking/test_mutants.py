@@ -28,8 +28,9 @@ def test_good_histories_raise_no_alarm(specimens: list[Specimen]) -> None:
 @pytest.mark.scaled
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: f"{mutant.module.split('.', 2)[2]}: {mutant.name}")
 def test_mutant_is_killed(mutant: Mutant) -> None:
+    specimens = corpus()  # A corpus that is built while a bug is active would expect that bug.
     with mutant.alive():
-        killer = next((each.name for each in corpus() if not each.has_expected_verdict), None)
+        killer = next((each.name for each in specimens if not each.has_expected_verdict), None)
     assert killer is not None
     sys.stdout.write(f"{mutant.name} ({mutant.module}): killed by {killer}\n")
 
