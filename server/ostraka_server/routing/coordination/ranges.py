@@ -350,30 +350,18 @@ class _PageBuilder:
 
         # A part that was requested ahead may have more rows than still fit.
         room = request.limit - len(page.kvs) if request.limit else len(found.kvs)
-        taken = _first_rows(found, 0 if self._is_full() else room)
-        page.MergeFrom(taken)
-        page.more = found.more or len(taken.kvs) < len(found.kvs)
+        kvs = [] if self._is_full() else found.kvs[:room]
+        page.kvs.extend(kvs)
+        page.more = found.more or len(kvs) < len(found.kvs)
         if page.more:
             return False
-        self._size_bytes += sum(ROW_ENCODING_BYTES + len(kv.key) + len(kv.value) for kv in taken.kvs)
+        self._size_bytes += sum(ROW_ENCODING_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
         return True
 
     def _is_full(self) -> bool:
         has_reached_limit = self._request.limit > 0 and len(self._page.kvs) == self._request.limit
         # A part's rows are never cut by size, so no further part is added to a page that is half full.
         return has_reached_limit or self._size_bytes > self._bytes_max // 2
-
-
-def _first_rows(response: RangeResponse, count: int) -> RangeResponse:
-    """Return a response with only the first rows of another. Copying and merging it is much faster than row by row."""
-    rows = RangeResponse()
-    rows.CopyFrom(response)
-    rows.DiscardUnknownFields()
-    del rows.kvs[count:]
-    for field, _ in response.ListFields():
-        if field.name != "kvs":
-            rows.ClearField(field.name)  # type: ignore[arg-type]
-    return rows
 
 
 def _revision_for_next_page(request: RangeRequest, parts: Sequence[_Part], page: RangeResponse) -> int:
