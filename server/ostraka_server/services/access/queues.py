@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from ostraka._protocol.recipe_keys import QUEUES, escaped
+from ostraka._protocol.recipe_keys import QUEUES, Family, escaped
 from ostraka.v1.access_pb2 import PRODUCE, READ, WRITE
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest
@@ -12,6 +12,15 @@ from ostraka_server.rules.commands import table
 from ostraka_server.rules.commands.spec import CommandSpec
 from ostraka_server.services.access.permissions import needs_of
 from ostraka_server.services.access.rights import Need, Rights, recipe_of
+
+_WRITTEN_BY_PUT = (
+    Family.READY_JOBS,
+    Family.DELAYED_JOBS,
+    Family.WAITING_JOBS,
+    Family.JOB_ERRORS,
+    Family.DEDUPLICATION,
+    Family.SUCCESSOR_FLAGS,
+)
 
 
 def to_consume(queue: bytes) -> Sequence[Need]:
@@ -60,9 +69,9 @@ def _produced_queue(need: Need | None, rights: Rights) -> bytes | None:
 
 def _is_step_of_put(spec: CommandSpec[Any], request: Any, prefix: bytes, *, enforced: bool) -> bool:
     """Return whether a request is one of those with which the SDK adds a job to the queue with this prefix."""
-    markers = prefix + b"dedup/"
-    lanes = prefix + b"next/"
-    counter = prefix + b"counter"
+    markers = prefix + Family.DEDUPLICATION.start
+    lanes = prefix + Family.WAITING_JOBS.start
+    counter = prefix + Family.JOB_IDS.start
     if spec is table.UPDATE:
         return bool(request.key == counter and request.increment > 0)
     if spec is table.GET:
@@ -70,7 +79,7 @@ def _is_step_of_put(spec: CommandSpec[Any], request: Any, prefix: bytes, *, enfo
     if enforced:  # One of the steps above comes first, so the others are reached only in mode `audit`.
         return False
 
-    places = prefix + b"jobs/", prefix + b"later/", prefix + b"errors/", prefix + b"dedup-next/", markers, lanes
+    places = tuple(prefix + family.start for family in _WRITTEN_BY_PUT)
     if spec is not table.TXN:
         return spec is table.PUT and bool(request.key.startswith(places))
 
