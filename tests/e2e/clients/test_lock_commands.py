@@ -16,6 +16,7 @@ from ostraka_cli.common.process.signals import SUSPENDING
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.harness import Cluster, until
 from tests.e2e.member import KILL_WITH_PARENT, environment
+from tests.e2e.polling import wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -95,13 +96,6 @@ def state(pid: int | str) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def eventually(condition: Callable[[], bool], what: str) -> None:
-    async def holds() -> bool:
-        return await asyncio.to_thread(condition)
-
-    asyncio.run(until(holds, what))
-
-
 def finish(process: subprocess.Popen[str]) -> tuple[str, str, int]:
     return (*process.communicate(timeout=SECONDS_MAX), process.returncode)
 
@@ -145,7 +139,7 @@ def test_the_lock_is_held_until_a_detached_process_exits(cluster: Cluster, holde
         if holder[0] == "elect":
             assert line(process) == "me"
         command, detached = line(process), line(process)
-        eventually(lambda: not runs(command), "the command has exited")
+        wait_until(lambda: not runs(command), "the command has exited")
         assert on_lock(cluster, "outlived", "locked") and process.poll() is None
         os.kill(int(detached), signal.SIGKILL)
         assert finish(process) == ("", "", 9)
@@ -179,7 +173,7 @@ def test_sigkill_of_the_wrapper_kills_the_process_tree(cluster: Cluster, kill: C
     with started(cluster, "lock", f"killed/{kill.__name__}", "--", "sh", "-c", script) as process:
         detached = line(process)
         kill(process.pid, signal.SIGKILL)
-        eventually(lambda: not runs(detached), "the detached process is killed")
+        wait_until(lambda: not runs(detached), "the detached process is killed")
         assert finish(process) == ("", "", -signal.SIGKILL)
 
 
@@ -188,7 +182,7 @@ def test_the_job_of_a_frozen_wrapper_is_killed_without_it(cluster: Cluster) -> N
     with started(cluster, "lock", "--ttl", "2", "frozen", "--", *SLEEPS) as process:
         pid = line(process)
         process.send_signal(signal.SIGSTOP)
-        eventually(lambda: not runs(pid), "the job has ended")
+        wait_until(lambda: not runs(pid), "the job has ended")
         process.send_signal(signal.SIGCONT)
         _, errors, code = finish(process)
     assert code == 4 and "was stopped" in errors
@@ -220,8 +214,8 @@ def test_the_tree_is_suspended_with_the_wrapper_and_resumed_only_under_the_lock(
     with started(cluster, "lock", "--ttl", "3", "suspended", "--", "sh", "-c", f"{DETACHES}; sleep 60") as process:
         detached = line(process)
         process.send_signal(signal.SIGTSTP)
-        eventually(lambda: state(process.pid) == state(detached) == "T", "both are suspended")
-        eventually(lambda: not on_lock(cluster, "suspended", "locked"), "the lock expires")
+        wait_until(lambda: state(process.pid) == state(detached) == "T", "both are suspended")
+        wait_until(lambda: not on_lock(cluster, "suspended", "locked"), "the lock expires")
         process.send_signal(signal.SIGCONT)
         assert finish(process) == ("", "Error: lock suspended was lost, and sh was stopped\n", 4)
     assert not runs(detached)
@@ -232,9 +226,9 @@ def test_a_short_suspension_keeps_the_lock(cluster: Cluster) -> None:
     with started(cluster, "lock", "--ttl", "600", "resumed", "--", "sh", "-c", f"{DETACHES}; sleep 60") as process:
         detached = line(process)
         process.send_signal(signal.SIGTSTP)
-        eventually(lambda: state(process.pid) == state(detached) == "T", "both are suspended")
+        wait_until(lambda: state(process.pid) == state(detached) == "T", "both are suspended")
         process.send_signal(signal.SIGCONT)
-        eventually(lambda: state(detached) == "S", "the detached process is resumed")
+        wait_until(lambda: state(detached) == "S", "the detached process is resumed")
         process.terminate()
         assert finish(process) == ("", "", 128 + signal.SIGTERM)
 

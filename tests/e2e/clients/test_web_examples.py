@@ -9,7 +9,6 @@ from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
 from itertools import count
 from threading import Event
-from time import monotonic
 
 import pytest
 
@@ -17,10 +16,12 @@ from ostraka.testing import Cluster
 from tests.e2e.commands import output, run
 from tests.e2e.manual import blocks
 from tests.e2e.member import KILL_WITH_PARENT, environment
+from tests.e2e.polling import wait_until
 from tests.e2e.tools import packages
 from tests.repo.sources import ROOT
 
 WORKERS = 3
+WAIT_S = 120
 SENDERS = 6
 SERVERS = {
     "uvicorn": ("fastapi", f"uvicorn shop:app --workers {WORKERS} --timeout-worker-healthcheck 120 --fd {{}}"),
@@ -98,13 +99,6 @@ def request(port, method, path, body=None):
         return response.status, response.read()
 
 
-def until(condition):
-    deadline = monotonic() + 120
-    while not condition():
-        assert monotonic() < deadline
-        Event().wait(0.05)
-
-
 class Customers:
     """Threads that place orders and request reports. They repeat an order after status 503, as the guides say."""
 
@@ -115,7 +109,7 @@ class Customers:
     def shop(self):
         while not self.must_stop.is_set():
             number = next(self._numbers)
-            until(lambda: self.order(number, 2) == 200)  # noqa: B023
+            wait_until(lambda: self.order(number, 2) == 200, "an order is accepted", WAIT_S)  # noqa: B023
             self.placed.append(number)
             self.reports.append(request(self.port, "POST", "/report")[0])
 
@@ -140,12 +134,15 @@ def test_every_order_is_shipped_once_although_leaders_are_killed(server, command
         with ThreadPoolExecutor(SENDERS) as threads:
             senders = [threads.submit(customers.shop) for _ in range(SENDERS)]
 
+            def has_sender_ended():
+                return any(each.done() for each in senders)
+
             def wait_for_orders():
                 goal = len(customers.placed) + 20
-                until(lambda: len(customers.placed) >= goal or any(each.done() for each in senders))
+                wait_until(lambda: len(customers.placed) >= goal or has_sender_ended(), "orders are placed", WAIT_S)
 
             try:
-                until(lambda: client.get("shipped/tea") or any(each.done() for each in senders))
+                wait_until(lambda: client.get("shipped/tea") or has_sender_ended(), "an order is shipped", WAIT_S)
                 for key in ("orders/", "_recipes/"):
                     cluster.heal()
                     wait_for_orders()
@@ -156,11 +153,11 @@ def test_every_order_is_shipped_once_although_leaders_are_killed(server, command
         for each in senders:
             each.result()
 
-        until(lambda: client.queue("shipments").size() == 0)
+        wait_until(lambda: client.queue("shipments").size() == 0, "all orders are shipped", WAIT_S)
         assert client.count(prefix="orders/") == len(customers.placed) >= 80
         assert int(client.get("shipped/tea").text) == 2 * len(customers.placed)
         assert {200} <= set(customers.reports) <= {200, 409, 503}
 
         # The caches still follow the configuration. The order exists, so an accepted request changes nothing.
         client.put("config/quantity-max", "1")
-        until(lambda: all(customers.order(0, 2) == 422 for _ in range(10 * WORKERS)))
+        wait_until(lambda: all(customers.order(0, 2) == 422 for _ in range(10 * WORKERS)), "the limit applies", WAIT_S)

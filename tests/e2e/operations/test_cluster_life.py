@@ -7,8 +7,7 @@ import os
 import re
 import shutil
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,6 +17,7 @@ from ostraka.errors import PermissionDenied, Unauthenticated
 from ostraka.v1.cluster_pb2 import Node
 from tests.e2e.commands import OSTRAKA, SECONDS_MAX
 from tests.e2e.member import KILL_WITH_PARENT, environment
+from tests.e2e.polling import wait_until
 from tests.repo.sources import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -33,13 +33,6 @@ def documented(task: str) -> list[str]:
     """Return the code in the row of the guide's table that begins with this text."""
     (row,) = (line for line in GUIDE.splitlines() if line.lstrip("|[ ").startswith(task))
     return re.findall(r"`(.*?)`", row)
-
-
-def eventually(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.2)
 
 
 class Site:
@@ -133,7 +126,7 @@ def test_every_step_keeps_what_the_earlier_ones_have_established(site: Site) -> 
             assert not any(site.is_admin(number, token) for token in leaked)
         names = (f"n{number}" for number in site.running)
         expected = {name: zones.get(name, "") for name in names}
-        eventually(lambda: {name: node.zone for name, node in site.nodes().items()} == expected, f"nodes: {expected}")
+        wait_until(lambda: {name: node.zone for name, node in site.nodes().items()} == expected, f"nodes: {expected}")
 
     # Install. Only nodes that serve other hosts turn access control on by default.
     site.shell(CREATE, has_admin=False)
@@ -146,7 +139,7 @@ def test_every_step_keeps_what_the_earlier_ones_have_established(site: Site) -> 
     replace, copy = documented("Replace a leaked emergency token")
     site.shell(replace)
     site.for_each(copy, *site.running)
-    eventually(lambda: not any(site.is_admin(number, leaked[0]) for number in site.running), "the token is rejected")
+    wait_until(lambda: not any(site.is_admin(number, leaked[0]) for number in site.running), "the token is rejected")
     check()
 
     # Set a zone.
@@ -162,7 +155,7 @@ def test_every_step_keeps_what_the_earlier_ones_have_established(site: Site) -> 
     for number, admit in (4, "ostraka node add n4"), (5, "ostraka node replace n3 n5"):
         site.shell(add.replace("4", str(number)))
         site.install(number)
-        eventually(lambda: any(not node.problem for node in site.nodes(Node.PENDING).values()), "a node is pending")
+        wait_until(lambda: any(not node.problem for node in site.nodes(Node.PENDING).values()), "a node is pending")
         site.shell(admit)
         if number == 5:
             site.kill(3)
@@ -187,6 +180,6 @@ def test_every_step_keeps_what_the_earlier_ones_have_established(site: Site) -> 
         shutil.rmtree(site.directory / site.host(number))
     site.install(1, 2, 5)
     only_n4 = re.compile(r"add --without n4(?! --without)")
-    eventually(lambda: bool(only_n4.search(site.shell("ostraka restore shop.db", code=3))), "only n4 is missing")
+    wait_until(lambda: bool(only_n4.search(site.shell("ostraka restore shop.db", code=3))), "only n4 is missing")
     assert "keep n4 off" in site.shell(f"ostraka restore shop.db --without n4 --timeout {TIMEOUT_S}")
     check()

@@ -18,7 +18,8 @@ from celery import Celery
 from ostraka.testing import Cluster
 from tests.e2e.harness import tool
 from tests.e2e.member import KILL_WITH_PARENT, environment
-from tests.e2e.servers.page import HANG_S, wait_until, write_programs
+from tests.e2e.polling import HANG_S, wait_until
+from tests.e2e.servers.page import write_programs
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
