@@ -12,6 +12,8 @@ Rule 2. A retry runs only between transactions, as a transaction of its own. Ret
 so a slow function starves neither.
 Rule 3. A repeated call holds the position back until it succeeds, and a retry for at most `POSITION_DELAY_S`. One bad
 value would otherwise let the position fall out of the history, and fail the program's health check forever.
+Rule 4. A later change of its key ends a retry even if `only` hides that change. A function could otherwise
+remove a key that has long existed again, and deleting a bad value would not end its retries.
 
 Only the consumer changes the state. Any thread may call `obstacle`.
 """
@@ -19,7 +21,7 @@ Only the consumer changes the state. Any thread may call `obstacle`.
 import heapq
 import traceback
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
@@ -127,8 +129,11 @@ class Calls:
 
     # -- the next call
 
-    def take(self, delivery: Delivery | None) -> list[Event] | None:
-        """Return the events of the next call, or None if the consumer has to wait. Do not change the list."""
+    def take(self, delivery: Delivery | None, is_superseded: Callable[[Event], bool]) -> list[Event] | None:
+        """Return the events of the next call, or None if the consumer has to wait. Do not change the list.
+
+        `is_superseded` returns whether an event was followed by a change of its key that `delivery` omits.
+        """
         self._running = None
         repeated = self._repeated
         if repeated is not None:
@@ -138,7 +143,7 @@ class Calls:
         if self.takes_transactions:
             return None if delivery is None else self._take_transaction(delivery)
 
-        if self._schedule and self._is_turn_of_retry and (events := self._take_retry()):
+        if self._schedule and self._is_turn_of_retry and (events := self._take_retry(is_superseded)):
             self._is_turn_of_retry = False
             return events
 
@@ -157,10 +162,15 @@ class Calls:
         self._running = call
         return call.events
 
-    def _take_retry(self) -> list[Event] | None:
-        while self._schedule and not self._schedule[0].events:
+    def _take_retry(self, is_superseded: Callable[[Event], bool]) -> list[Event] | None:
+        while self._schedule:
+            retry = self._schedule[0]
+            if retry.events and is_superseded(retry.events[0]):
+                self._end_retry(retry.events[0].key)
+            if retry.events:
+                return self._if_due(retry)
             heapq.heappop(self._schedule)
-        return self._if_due(self._schedule[0]) if self._schedule else None
+        return None
 
     def _take_transaction(self, delivery: Delivery) -> list[Event] | None:
         """Remove and return the next transaction or state, if all of it has arrived."""

@@ -27,6 +27,10 @@ class SeenKeys:
         self._foreign: set[bytes] = set()
         """The keys that were last seen in another cluster, so that their revisions cannot be compared."""
 
+    def __contains__(self, key: bytes) -> bool:
+        """Return whether a key exists. Any thread may call this."""
+        return key in self._keys
+
     def begin_state(self, cluster: int) -> None:
         """Prepare for the pages of a cluster's current state."""
         if cluster != self._cluster:

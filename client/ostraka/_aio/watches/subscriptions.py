@@ -57,14 +57,15 @@ class EventSource:
         handles_gaps = has_error_handler or spec.request.WhichOneof("start") is not None
         self._bridges_gaps = not self._follows_state and not handles_gaps
         """Whether the source follows changes, and may have to replace some of them with a comparison of the keys."""
-        needs_keys = self._bridges_gaps or (self._follows_state and not spec.request.no_deletes)
+        self._is_filtered = spec.request.no_puts or spec.request.no_deletes
+        self._request = spec.request
+        """The request of the next attempt."""
         self._seen: SeenKeys | None = None
-        if needs_keys:
+        if self._bridges_gaps or self._follows_state:
+            self._request = _listing(spec.request)
             only_restores = not spec.watching.caller.follows_new_cluster
             self._seen = SeenKeys(keeps_values=spec.request.prev_kv, follows_only_restores=only_restores)
 
-        self._request = _listing(spec.request) if self._bridges_gaps else spec.request
-        """The request of the next attempt."""
         self._delivery: Delivery | None = None
         self._pages = StatePages()
         """It outlives an attempt, because the record of the keys includes the event that it withholds."""
@@ -139,7 +140,11 @@ class EventSource:
         """Return the events of the next call, or None if there is none yet. The consumer calls this on any thread."""
         if self.is_closed or self._watching.caller.is_closed:
             return None
-        return self._calls.take(self._delivery)
+        return self._calls.take(self._delivery, self._is_superseded)
+
+    def _is_superseded(self, event: Event) -> bool:
+        """Return whether the latest change of an event's key is of the other kind, which the filter excludes."""
+        return self._is_filtered and self._seen is not None and (event.key in self._seen) == (event.kind == "delete")
 
     def fail(self, events: list[Event], error: BaseException) -> Outcome:
         """Keep the call that `take` has just returned, because it has failed. The consumer calls this on any thread."""
@@ -273,7 +278,7 @@ class EventSource:
         if isinstance(batch, InitialPage) and batch.is_last:
             events = [*events, *self._seen.end_state(cursor)]
 
-        if self._options.no_puts or self._options.no_deletes:
+        if self._is_filtered:
             return [event for event in events if (event.kind == watch_pb2.Event.DELETE) == self._options.no_puts]
         return events
 
@@ -318,8 +323,10 @@ class EventSource:
 
 def _listing(request: WatchRequest) -> WatchRequest:
     """Return a request for the state and all changes of the same keys. A filter would leave their record incomplete."""
-    listing = continuation(request, None)
-    listing.no_puts = False
+    listing = WatchRequest()
+    listing.CopyFrom(request)
+    listing.initial = True
+    listing.no_puts = request.no_puts and request.initial  # The feed must still reject this combination.
     listing.no_deletes = False
     return listing
 

@@ -251,6 +251,34 @@ def test_a_bad_value_holds_back_only_the_status_until_a_newer_one_replaces_it(ki
     run_with(kind, scenario)
 
 
+@each_client
+@pytest.mark.parametrize(("only", "initial"), [("put", False), ("put", True), ("delete", False)])
+def test_a_change_that_the_filter_hides_ends_the_retry_of_its_key(kind, only, initial, monkeypatch):
+    retry(monkeypatch, pause_s=3600)
+    monkeypatch.setattr(calls, "POSITION_DELAY_S", 3600)
+
+    async def scenario(client):
+        async def deliver(key):
+            await write(client, key)
+            if only == "delete":
+                await done(client.delete(key))
+            await consumer.calls_until(key)
+
+        consumer = Consumer(failures=1)
+        subscription = client.on_change(prefix="", only=only, initial=initial)(consumer)
+        await done(subscription.started())
+        await deliver("b")
+        await deliver("c")
+        assert not subscription.current
+
+        await done(client.delete("b") if only == "put" else client.put("b", ""))
+        await deliver("d")
+        await deliver("e")
+        assert subscription.current
+
+    run_with(kind, scenario)
+
+
 @with_client
 async def test_a_retry_pauses_and_holds_the_position_for_at_most_a_minute(cluster, client, clock, caplog):
     times = []
