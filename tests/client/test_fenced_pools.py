@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from concurrent.futures import InterpreterPoolExecutor, ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar, copy_context
 
 import pytest
@@ -98,6 +98,23 @@ def test_a_queued_call_that_begins_before_the_release_cannot_write_after_a_loss(
                 lose(lock)
             raise KeyError
         assert result.result() == (not is_lost,) * 2
+
+
+@pytest.mark.parametrize("in_block", ["entry", "write", "exit"])
+def test_a_block_that_spans_several_calls_fences_its_thread_until_it_is_left(client, in_block):
+    inner = client.lock("inner", raise_on_release_error=False)
+
+    def call(step, function, *args):
+        with client.lock("door") if step == in_block else nullcontext():
+            return pool.submit(function, *args).result()
+
+    with ThreadPoolExecutor(1) as pool:
+        call("entry", inner.__enter__)
+        lose(inner)
+        was_fenced = not call("write", can_write, client)
+        call("exit", inner.__exit__, None, None, None)
+        assert was_fenced
+        assert pool.submit(can_write, client).result()
 
 
 def test_a_call_gets_its_arguments_and_no_other_context(client):
