@@ -109,6 +109,21 @@ def test_a_delayed_successor_can_be_rescheduled_and_cancelled_by_its_key():
     run(scenario, size=1)
 
 
+@pytest.mark.parametrize("delay", [0, 3600])
+@pytest.mark.parametrize(("name", "remaining"), [("key", []), ("id", ["second"])])
+def test_deleting_a_released_job_by_its_key_also_cancels_its_successor(delay, name, remaining):
+    async def scenario(cluster):
+        client, queue, job = await with_running_job(cluster)
+        await queue.put("second", key="k")
+        assert not await queue.delete(key="k")
+        await job.release(delay=delay)
+        assert await (queue.delete(key="k") if name == "key" else queue.delete(job.id))
+        assert await drain(queue) == remaining
+        assert len(await keys(client)) == 1
+
+    run(scenario, size=1)
+
+
 def test_a_running_job_absorbs_a_put_until_the_upgrade_is_finished():
     async def scenario(cluster):
         queue = cluster.client().queue("work")
