@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka._aio.queue.cluster_time import read_ms
+from ostraka._aio.queue.moves import Mover
 from ostraka._aio.queue.producer import ENQUEUE
 from ostraka._aio.queue.remote import TAKE
 from ostraka._protocol import queue_counts
@@ -17,7 +18,6 @@ from ostraka.txn import Delete, Put
 from ostraka.v1 import queue_pb2 as pb
 from ostraka_server.services.queues import lanes
 from ostraka_server.services.queues.census import INTERVAL_S
-from ostraka_server.services.queues.clients import LocalClient
 from tests.client.aio.recipes.recipe_steps import counting_requests, drain, expire, keys, started
 from tests.simulation.stack.helpers.upgrades import from_older_releases, until_upgraded
 from tests.simulation.stack.simulator.cluster import DEFAULTS, run
@@ -189,6 +189,60 @@ def test_a_group_gets_its_turn_while_plain_jobs_are_always_ready():
     run(scenario, size=1)
 
 
+def test_a_slow_admission_delays_no_ready_job_and_is_not_mistaken_for_an_empty_queue():
+    admit = lanes.Lanes.admit
+    admission_s = 1.0
+
+    async def slow_admit(self, position):
+        await self._client._core.clock.sleep(admission_s)
+        return await admit(self, position)
+
+    async def scenario(cluster):
+        _, queue = await work_queue(cluster)
+        await queue.put_many(["a1", "a2"], group="a")
+        for group in "bcd":
+            await queue.put(group, group=group)
+        await (await queue.take(0)).ack()
+
+        with patch.object(lanes.Lanes, "admit", slow_admit):
+            began = cluster.now
+            ready = [await queue.take(0) for _ in range(3)]
+            assert [job.text for job in ready] == ["b", "c", "d"]
+            assert cluster.now - began < admission_s
+            ready.append(await queue.take(0))
+        assert ready[-1].text == "a2"
+        for job in ready:
+            await job.ack()
+
+    run(scenario, size=1)
+
+
+def test_a_slow_promotion_delays_no_ready_job_and_is_not_mistaken_for_an_empty_queue():
+    promote = Mover.promote
+    promotion_s = 1.0
+
+    async def slow_promote(self, limit):
+        await self.client._core.clock.sleep(promotion_s)
+        return await promote(self, limit)
+
+    async def scenario(cluster):
+        _, queue = await work_queue(cluster)
+        await queue.put_many(["a", "b", "c"])
+        await queue.put("delayed", delay=0.1)
+        await cluster.sleep(0.2)
+
+        with patch.object(Mover, "promote", slow_promote):
+            began = cluster.now
+            ready = [await queue.take(0) for _ in range(3)]
+            assert cluster.now - began < promotion_s
+            ready.append(await queue.take(0))
+        assert [job.text for job in ready] == ["a", "b", "c", "delayed"]
+        for job in ready:
+            await job.ack()
+
+    run(scenario, size=1)
+
+
 @pytest.mark.deep
 @pytest.mark.parametrize("split", [None, KEYS.failed, KEYS.waiting, KEYS.lane(GROUP + b"3") + b"01"])
 def test_every_lane_keeps_its_order_across_small_pages_and_a_split(split):
@@ -209,7 +263,7 @@ def test_every_lane_keeps_its_order_across_small_pages_and_a_split(split):
         await queue.run(handle, concurrency=3, burst=True, stop_on_sigterm=False)
         assert seen == {group: list(range(size + (group == b"3"))) for group, size in sizes.items()}
 
-    with patch.multiple(lanes, SCAN_KEYS=3, KNOWN_JOBS_MAX=2, LANES_PER_ROUND=2):
+    with patch.multiple(lanes, SCAN_KEYS=3, KNOWN_JOBS_MAX=2, LANES_PER_ROUND=2, LOCAL_READS_MAX=1):
         run(scenario, size=1)
 
 
@@ -217,7 +271,7 @@ def test_every_lane_keeps_its_order_across_small_pages_and_a_split(split):
 def test_groups_with_the_largest_values_advance_and_a_round_reads_only_some_of_them():
     groups = 7
     value = bytes(DEFAULTS["limits"].value_bytes_max)
-    admit, get_many = lanes.Lanes.admit, LocalClient.get_many
+    admit, read_first = lanes.Lanes.admit, lanes.Lanes._read_first
     values_by_round = []
 
     async def counting_rounds(self, position):
@@ -225,7 +279,7 @@ def test_groups_with_the_largest_values_advance_and_a_round_reads_only_some_of_t
         return await admit(self, position)
 
     async def counting_values(self, *arguments, **options):
-        rows = await get_many(self, *arguments, **options)
+        rows = await read_first(self, *arguments, **options)
         values_by_round[-1] += sum(row.value == value for row in rows if row)
         return rows
 
@@ -237,14 +291,30 @@ def test_groups_with_the_largest_values_advance_and_a_round_reads_only_some_of_t
         for _ in range(groups + 1):
             async with queue.take(0) as job:
                 assert job.value == value
-        assert max(values_by_round) == 4
+        assert 3 <= max(values_by_round) <= 4  # The last response can exceed the limit.
 
     with (
-        patch.multiple(lanes, LANES_PER_READ=2, VALUES_TOGETHER_MAX=3 * len(value)),
+        patch.multiple(lanes, LOCAL_READS_MAX=2, VALUES_TOGETHER_MAX=3 * len(value)),
         patch.object(lanes.Lanes, "admit", counting_rounds),
-        patch.object(LocalClient, "get_many", counting_values),
+        patch.object(lanes.Lanes, "_read_first", counting_values),
     ):
         run(scenario, size=1, **DEFAULTS)
+
+
+@pytest.mark.deep
+def test_the_small_values_of_many_groups_are_read_with_one_request():
+    groups = 100
+
+    async def scenario(cluster):
+        _, queue = await work_queue(cluster)
+        await asyncio.gather(*(queue.put("job", group=str(group)) for group in range(groups)))
+        with counting_requests() as counts:
+            job = await queue.take(0)
+        assert (await queue.stats()).waiting == 0
+        assert counts["gets"] == 1
+        await job.ack()
+
+    run(scenario, size=1)
 
 
 @pytest.mark.deep
