@@ -28,7 +28,8 @@ from ostraka.v1 import queue_pb2 as pb
 from ostraka_server.routing.gateway.gateway import Gateway
 from ostraka_server.services.queues import hosted, messages
 from ostraka_server.services.queues.census import INTERVAL_S, QueueCount
-from tests.client.aio.recipes.recipe_steps import counting_requests, drain, expire
+from ostraka_server.services.queues.queues import Queues
+from tests.client.aio.recipes.recipe_steps import counting_requests, drain, expire, started
 from tests.simulation.stack.helpers.lease_owners import secure, subleases, users
 from tests.simulation.stack.helpers.rpcs import Rpc
 from tests.simulation.stack.simulator.cluster import LIMITS, run
@@ -557,6 +558,28 @@ def test_a_producer_adds_jobs_and_can_do_nothing_else():
         assert await drain(admin.queue("shop/jobs")) == ["one", "two", "three"]
 
     run(scenario, size=1)
+
+
+@pytest.mark.deep
+def test_a_producer_gets_the_result_of_a_slow_put_from_a_former_leader():
+    put = Queues.put
+
+    async def slow_put(self, *arguments):
+        await self._clock.sleep(3)
+        return await put(self, *arguments)
+
+    async def scenario(cluster):
+        admin, token = await secure(cluster, "produce")
+        queue = cluster.client(token=token).queue("shop/jobs")
+        await queue.put("first")
+
+        with patch.object(Queues, "put", slow_put):
+            putting = await started(cluster, queue.put("second"))
+            await admin.transfer_leader(1, cluster.followers[0].name)
+            assert await putting == 2
+        assert await drain(admin.queue("shop/jobs")) == ["first", "second"]
+
+    run(scenario)
 
 
 @pytest.mark.deep

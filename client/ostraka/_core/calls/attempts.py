@@ -217,6 +217,7 @@ class Attempts:
         *,
         key: bytes | None = None,
         is_long_poll: bool = False,
+        is_write: bool = False,
     ) -> Response:
         """Make one attempt of a unary call. Raises AttemptAbandoned if failover ends it.
 
@@ -232,6 +233,7 @@ class Attempts:
         checks = _LONG_POLL_CHECKS if is_long_poll else _LEADER_CHECKS
         monitored = self._failover.watch(address, key or self._key_of(request), self._clock.now(), abandon, checks)
         monitored.is_query = method in (MEMBERS, SHARDS, NODES)
+        monitored.is_unary_write = is_write
         try:
             async with interrupt:
                 response = await method.call(self._transport, address, request, timeout)

@@ -358,7 +358,7 @@ class ClusterCaller:
             seen = self.router.seen
             message.seen_time = seen.highest  # type: ignore[attr-defined]
             response = await self._attempts.unary(
-                method, message, address, remaining_s, key=key, is_long_poll=is_long_poll
+                method, message, address, remaining_s, key=key, is_long_poll=is_long_poll, is_write=write
             )
             header: ResponseHeader = response.header  # type: ignore[attr-defined]
             if header.time > seen.highest:

@@ -88,6 +88,8 @@ class MonitoredAttempt:
     """Whether the attempt's own node has last reported that it knows no leader for the shard."""
     is_query: bool = False
     """Whether this is a unary call that a running node answers immediately."""
+    is_unary_write: bool = False
+    """Whether this is a unary write that a former leader completes like a command. It could not be repeated."""
 
 
 class Failover:
@@ -272,7 +274,8 @@ class Failover:
 
         # A former leader that names its successor is running, and forwards the command, so the attempt continues.
         is_at_assumed_leader = attempt.address == attempt.leader
-        if attempt.command and attempt.key is not None and leader and is_at_assumed_leader:
+        is_forwarded = bool(attempt.command) or attempt.is_unary_write
+        if is_forwarded and attempt.key is not None and leader and is_at_assumed_leader:
             self._router.record_leader(attempt.key, leader)
             attempt.leader = leader
 
