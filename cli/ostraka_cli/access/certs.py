@@ -1,7 +1,7 @@
 """The `certs` command, which creates the certificates and the configuration files of a cluster."""
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from ipaddress import ip_address
 from pathlib import Path
@@ -214,12 +214,8 @@ def certs(
             created = create_certificates(directory, (), all_clients, days)
         else:
             unchanged = set(servers.names) - {node.name for node in all_nodes} - set(retired)
-            if renew and unchanged:
-                raise ValueError(
-                    f"the certificates of {', '.join(sorted(unchanged))} cannot be renewed, because {directory} lacks "
-                    "them or the ca.key that has signed them; restore these files, or name the others with --node and "
-                    "--client"
-                )
+            if renew:
+                _check_all_renewed(directory, unchanged)
             _check_pairs(directory, unchanged)
             _check_retired(directory, servers, retired)
             if not new_token and any(servers.is_new(node.name) for node in nodes):
@@ -244,11 +240,24 @@ def certs(
         lines += _next_steps(directory, servers, {node.name for node in all_nodes}, new_token=new_token)
     lines += (f"Deleted the files of {name}. Destroy its key on its server too." for name in retired)
 
+    session.json |= json  # The option can also precede the command name.
+    _print_result(session, created, lines)
+
+
+def _check_all_renewed(directory: Path, unchanged: Collection[str]) -> None:
+    """Raise ValueError if a renewal of all certificates would leave those of some nodes unchanged."""
+    if unchanged:
+        raise ValueError(
+            f"the certificates of {', '.join(sorted(unchanged))} cannot be renewed, because {directory} lacks them or "
+            "the ca.key that has signed them; restore these files, or name the others with --node and --client"
+        )
+
+
+def _print_result(session: Session, created: Sequence[_Issued], next_steps: Sequence[str]) -> None:
     rows = [(cert.file, cert.name, f"{cert.expires:%Y-%m-%d}") for cert in created]
     table = [Table(("CERTIFICATE", "NAME", "EXPIRES"), rows)] if rows else []
     document = [{"cert": str(cert.file), "name": cert.name, "expires": cert.expires.isoformat()} for cert in created]
-    session.json |= json  # The option can also precede the command name.
-    session.print(document, [*table, *([""] if table and lines else []), *lines])
+    session.print(document, [*table, *([""] if table and next_steps else []), *next_steps])
 
 
 def _issued_by(directory: Path, ca: _Ca, names: Iterable[str]) -> list[str]:
