@@ -9,7 +9,6 @@ import asyncio
 import filecmp
 import json
 import random
-import re
 import signal
 import sys
 from contextlib import asynccontextmanager
@@ -17,6 +16,7 @@ from hashlib import sha256
 
 from ostraka._protocol.releases import RELEASES
 from ostraka_server.base.levels import HIGHEST
+from ostraka_server.replica.disk.store.database import CHECKSUM_BYTES
 from tests.e2e.commands import output, run
 from tests.e2e.harness import configured, data_replica, until
 from tests.e2e.member import KILL_WITH_PARENT, environment
@@ -155,7 +155,7 @@ class _MixedCluster:
         await until(is_truncated, "the running nodes have truncated their logs")
 
     async def finish(self, old):
-        """Finish the upgrade. The old release must then reject a node's stores with a reason, and not modify them."""
+        """Finish the upgrade. The old release must then reject a killed node's stores, and not modify them."""
         member = self._cluster["n3"]
 
         async def raised():
@@ -166,12 +166,17 @@ class _MixedCluster:
         await until(raised, f"the highest feature level on {member.name}")
         if releases.PREVIOUS == HIGHEST:
             return
-        await end_node(member, signal.SIGTERM)
+
+        async def converted():
+            return all(map(_has_page_checksums, _store_files(member)))
+
+        await until(converted, f"the stores of {member.name} are converted", CATCH_UP_SECONDS_MAX)
+        await end_node(member, signal.SIGKILL)  # The old release must not copy the WALs that this leaves.
         before = _stores(member)
         command = (*old, sys.executable, "-m", "ostraka_server", "--config", str(member.node.config_file))
         result = await asyncio.to_thread(run, *command)
         assert result.returncode == REFUSED, result.stderr
-        assert re.search(rf"has (store format|feature level) {HIGHEST}\b", result.stderr)
+        assert "identity.json has format 2" in result.stderr
         assert _stores(member) == before
         await self._start(member, TODAY)
 
@@ -224,10 +229,19 @@ async def end_node(member, how):
     assert member.wait() == (0 if how == signal.SIGTERM else -how)
 
 
+def _store_files(member):
+    return (member.node.directory / "data").glob("*.db")
+
+
+def _has_page_checksums(store):
+    """Return whether SQLite's header reserves space in each page."""
+    with store.open("rb") as file:
+        return file.read(21)[20:] == bytes([CHECKSUM_BYTES])
+
+
 def _stores(member):
     """Return the hash of each store of a stopped node."""
-    stores = (member.node.directory / "data").glob("*.db")
-    return {store.name: sha256(store.read_bytes()).hexdigest() for store in stores}
+    return {store.name: sha256(store.read_bytes()).hexdigest() for store in _store_files(member)}
 
 
 @asynccontextmanager

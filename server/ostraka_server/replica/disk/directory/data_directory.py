@@ -6,11 +6,12 @@ DESIGN.md lists its files. `identity.json` is readable JSON, and is replaced ato
 import fcntl
 import json
 import os
+import threading
 from contextlib import ExitStack, suppress
 from hashlib import blake2b
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ostraka._util import presence
 from ostraka_server.base import file_system
@@ -23,7 +24,9 @@ if TYPE_CHECKING:
     from random import Random
 
 IDENTITY_FILE = "identity.json"
-FORMAT = 1
+FIRST_FORMAT = 1
+CHECKSUMS_FORMAT = 2
+"""The same contents, in a directory that has had a store with page checksums. Release 0.11 rejects it."""
 REPLICA_ID_BITS = 63
 
 VOLUME_ENTRIES = frozenset((
@@ -47,15 +50,23 @@ class DirectoryInaccessible(Exception):
     """The data directory cannot be used now. That can change, for example when its volume is mounted."""
 
 
+class _Contents(NamedTuple):
+    """What `identity.json` records."""
+
+    cluster: str
+    node: str
+    announcement: Announcement
+    format: int = FIRST_FORMAT
+
+
 class DataDirectory:
     """An open data directory, which is locked against other processes."""
 
-    def __init__(self, path: Path, cluster: str, node: str, announcement: Announcement, locks: ExitStack) -> None:
+    def __init__(self, path: Path, contents: _Contents, locks: ExitStack) -> None:
         self.path = path
         self.directory = HeldDirectory(path)
-        self.announcement = announcement
-        self._cluster = cluster
-        self._node = node
+        self._contents = contents
+        self._changing = threading.Lock()
         self._locks = locks
 
     @classmethod
@@ -74,26 +85,43 @@ class DataDirectory:
         try:
             _acquire_locks(path, locks)
             if (recorded := _recorded(path, cluster, node)) is not None:
-                return cls(path, cluster, node, recorded, locks)
+                return cls(path, recorded, locks)
             replicas = tuple((group, 1 + random.getrandbits(REPLICA_ID_BITS)) for group in groups)
             announcement = Announcement(Identity(node, replicas), FormationStage.FORMATTED)
-            directory = cls(path, cluster, node, announcement, locks)
+            directory = cls(path, _Contents(cluster, node, announcement), locks)
             directory.record(announcement)
         except BaseException:
             locks.close()
             raise
         return directory
 
+    @property
+    def announcement(self) -> Announcement:
+        """The most recently recorded step of cluster formation."""
+        return self._contents.announcement
+
     def record(self, announcement: Announcement) -> None:
         """Durably record a step of cluster formation."""
-        content = {"format": FORMAT, "cluster": self._cluster, "node": self._node, **_to_json(announcement)}
-        content["checksum"] = _checksum(content)
-        self.directory.write_atomically(IDENTITY_FILE, json.dumps(content, indent=2))
-        self.announcement = announcement
+        with self._changing:
+            self._write(self._contents._replace(announcement=announcement))
+
+    def record_page_checksums(self) -> None:
+        """Durably record that a store has page checksums, so that no earlier release opens it. Raises OSError."""
+        if self._contents.format == CHECKSUMS_FORMAT:
+            return
+        with self._changing:  # Any thread may open a store.
+            self._write(self._contents._replace(format=CHECKSUMS_FORMAT))
+
+    def _write(self, contents: _Contents) -> None:
+        fields = {"format": contents.format, "cluster": contents.cluster, "node": contents.node}
+        fields |= _to_json(contents.announcement)
+        fields["checksum"] = _checksum(fields)
+        self.directory.write_atomically(IDENTITY_FILE, json.dumps(fields, indent=2))
+        self._contents = contents
 
     def watch(self, in_use: FilesInUse) -> None:
         """Add `identity.json` to the files in use, because no start can use the other files without it."""
-        _WatchedIdentity(in_use, self.path / IDENTITY_FILE, self._cluster, self.announcement.identity)
+        _WatchedIdentity(in_use, self.path / IDENTITY_FILE, self._contents.cluster, self.announcement.identity)
 
     def close(self) -> None:
         """Release the lock on the directory."""
@@ -110,12 +138,12 @@ class _WatchedIdentity(WatchedFile):
 
     def _find_loss(self, status: os.stat_result) -> Loss | None:
         try:
-            owner, found = _load(self.path)
+            found = _load(self.path)
         except DirectoryRefused:
             return Loss.OVERWRITTEN
-        if owner != (self._cluster, self._identity.node):
+        if (found.cluster, found.node) != (self._cluster, self._identity.node):
             return Loss.OVERWRITTEN
-        return None if found.identity == self._identity else Loss.REPLACED
+        return None if found.announcement.identity == self._identity else Loss.REPLACED
 
 
 def inspect(path: Path, *, cluster: str, node: str) -> Announcement | None:
@@ -125,27 +153,28 @@ def inspect(path: Path, *, cluster: str, node: str) -> Announcement | None:
     """
     try:
         _check_access(path)
-        return _recorded(path, cluster, node) if presence.exists(path) else None
+        recorded = _recorded(path, cluster, node) if presence.exists(path) else None
     except OSError as error:
         raise _inaccessible(path, error) from error
+    return None if recorded is None else recorded.announcement
 
 
-def _recorded(path: Path, cluster: str, node: str) -> Announcement | None:
+def _recorded(path: Path, cluster: str, node: str) -> _Contents | None:
     """Return what the directory has recorded for this node, or None if it is to be initialized."""
     if not presence.exists(path / IDENTITY_FILE):
         _reject_leftovers(path)
         return None
 
-    owner, announcement = _load(path / IDENTITY_FILE)
-    if owner == (cluster, node):
-        return announcement
+    found = _load(path / IDENTITY_FILE)
+    if (found.cluster, found.node) == (cluster, node):
+        return found
     # A node that has never belonged to a cluster has promised nothing, so its names can be corrected.
     has_data = any(path.glob("log/*.segment")) or any(path.glob("group-*"))
-    if announcement.stage is FormationStage.FORMATTED and not has_data:
+    if found.announcement.stage is FormationStage.FORMATTED and not has_data:
         return None
     raise DirectoryRefused(
-        f"{path} belongs to node {owner[1]!r} of cluster {owner[0]!r}, not to node {node!r} of cluster {cluster!r}: "
-        "correct the data_dir, node or cluster setting"
+        f"{path} belongs to node {found.node!r} of cluster {found.cluster!r}, not to node {node!r} of cluster "
+        f"{cluster!r}: correct the data_dir, node or cluster setting"
     )
 
 
@@ -257,22 +286,21 @@ def _non_volume_entries(path: Path) -> list[str]:
     return [name for name in os.listdir(path) if name not in VOLUME_ENTRIES and not name.startswith(".")]
 
 
-def _load(file: Path) -> tuple[tuple[str, str], Announcement]:
-    """Return the names of the cluster and of the node, and the recorded step of the formation."""
+def _load(file: Path) -> _Contents:
     try:
         content = json.loads(file.read_text(encoding="utf-8"))
         checksum = content.pop("checksum")
         format_number = content["format"]
     except (ValueError, KeyError, AttributeError, TypeError, RecursionError) as error:
         raise DirectoryRefused(f"{file} is damaged ({error}). {_NOT_IN_BACKUPS}") from error
-    if format_number != FORMAT:
+    if format_number not in (FIRST_FORMAT, CHECKSUMS_FORMAT):
         raise DirectoryRefused(
-            f"{file} has format {format_number}, but this release of Ostraka reads only format {FORMAT}: "
-            "install the release that wrote it"
+            f"{file} has format {format_number}, but this release of Ostraka reads only formats {FIRST_FORMAT} and "
+            f"{CHECKSUMS_FORMAT}: install the release that wrote it"
         )
     if checksum != _checksum(content):
         raise DirectoryRefused(f"{file} is damaged (its checksum does not match). {_NOT_IN_BACKUPS}")
-    return (content["cluster"], content["node"]), _from_json(content)
+    return _Contents(content["cluster"], content["node"], _from_json(content), format_number)
 
 
 def _checksum(content: dict[str, Any]) -> str:

@@ -123,6 +123,7 @@ class FileStorage:
         self.path = data_dir
         self.files = in_use or FilesInUse()
         self._log: WatchedLog | None = None
+        self._record: DataDirectory | None = None
 
     @cached_property
     def _directory(self) -> HeldDirectory:
@@ -142,6 +143,7 @@ class FileStorage:
         record = DataDirectory.open(self.path, cluster=cluster, node=node, groups=tuple(groups), random=random)
         record.watch(self.files)
         self._directory = record.directory
+        self._record = record
         return record
 
     def log(self) -> LogDirectory:
@@ -150,7 +152,12 @@ class FileStorage:
         return self._log
 
     def store(self, group: int) -> ConnectionFactory:
-        return FileFactory(self.path / f"group-{group}.db", directory=self._directory, in_use=self.files)
+        return FileFactory(
+            self.path / f"group-{group}.db",
+            directory=self._directory,
+            in_use=self.files,
+            on_page_checksums=None if self._record is None else self._record.record_page_checksums,
+        )
 
     def seen_logs(self) -> dict[str, int]:
         return rollback_guard.load(self.path)

@@ -170,8 +170,8 @@ def test_every_flipped_byte_of_the_identity_is_detected_or_harmless(tmp_path: Pa
 
 def test_another_format_is_rejected_and_names_its_version(tmp_path: Path) -> None:
     formatted(tmp_path)
-    edit(tmp_path, lambda content: content.__setitem__("format", 2))
-    with pytest.raises(DirectoryRefused, match="format 2"):
+    edit(tmp_path, lambda content: content.__setitem__("format", 3))
+    with pytest.raises(DirectoryRefused, match="format 3"):
         opened(tmp_path)
 
 

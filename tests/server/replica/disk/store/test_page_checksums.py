@@ -3,6 +3,7 @@
 These tests use real files, because SQLite's extension for the checksums never sees a database in memory.
 """
 
+import json
 import shutil
 from collections import defaultdict
 from contextlib import closing, suppress
@@ -13,6 +14,7 @@ import pytest
 
 from ostraka_server.base.levels import Level
 from ostraka_server.base.values import Delta, MachineState, Row
+from ostraka_server.replica.disk.directory.storage import FileStorage
 from ostraka_server.replica.disk.store import (
     ChildCopy,
     DamagedStore,
@@ -143,6 +145,39 @@ def test_below_the_level_no_copy_reserves_space_for_checksums(tmp_path, make_cop
 
     assert not Store.open(target, owner).has_page_checksums
     assert [path.read_bytes()[RESERVED_BYTES_AT] for path in tmp_path.glob("*.db")] == [0, 0]
+
+
+def identity_format(directory: Path) -> int:
+    return json.loads((directory / "identity.json").read_text())["format"]
+
+
+@COPIES
+@pytest.mark.parametrize(("level", "expected"), [(Level.RELEASE_0_11, 1), (Level.PAGE_CHECKSUMS, 2)])
+def test_only_a_store_with_checksums_keeps_release_0_11_out_of_its_directory(tmp_path, make_copy, level, expected):
+    """That release would copy the WAL of a killed node into the store, and leave the checksums stale."""
+    storage = FileStorage(tmp_path)
+    with closing(storage.record("c", "n1", (1,), Random(1))) as record:
+        factory, store = unconverted(tmp_path / "source.db", level=level)
+        make_copy(factory, store, storage.store(1))
+        assert identity_format(storage.path) == expected
+
+        record.record(record.announcement)
+        assert identity_format(storage.path) == expected
+
+    with closing(storage.record("c", "n1", (1,), Random(2))) as reopened:
+        assert reopened.announcement == record.announcement
+        reopened.record(reopened.announcement)
+        assert identity_format(storage.path) == expected
+
+
+def test_an_earlier_copy_of_the_identity_gets_its_format_when_a_store_with_checksums_is_opened(tmp_path):
+    storage = FileStorage(tmp_path)
+    with closing(storage.record("c", "n1", (1,), Random(1))):
+        convert(*unconverted(tmp_path / "group-1.db")).close()
+        assert identity_format(tmp_path) == 1
+
+        Store.open(storage.store(1), OWNER).close()
+        assert identity_format(tmp_path) == 2
 
 
 @pytest.mark.deep
