@@ -1,7 +1,10 @@
-"""A garbage collection on which a test can rely."""
+"""A garbage collection on which a test can rely, and a check for reference cycles."""
 
 import gc
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import FrameType, FunctionType
 
 OLDEST_GENERATION = 2
 
@@ -25,3 +28,41 @@ def collect_garbage() -> None:
             gc.collect()
     finally:
         gc.callbacks.remove(observe)
+
+
+@contextmanager
+def forbidding_cycles(package: str) -> Iterator[None]:
+    """Fail if the block leaves an object, a function or a frame of `package` in an unreachable reference cycle."""
+    collect_garbage()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        yield
+        collect_garbage()
+        garbage = {id(each) for each in gc.garbage}
+        suspects = (each for each in gc.garbage if _name_of(each).startswith(package))
+        names = sorted({_name_of(each) for each in suspects if _reaches_itself(each, garbage)})
+        assert names == [], f"these are in reference cycles: {names}"
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+
+
+def _name_of(value: object) -> str:
+    if isinstance(value, FrameType):
+        return f"{value.f_globals.get('__name__')}.{value.f_code.co_qualname}"
+    definition = value if isinstance(value, FunctionType) else type(value)
+    return f"{definition.__module__}.{definition.__qualname__}"
+
+
+def _reaches_itself(start: object, garbage: set[int]) -> bool:
+    """Return whether `start` is part of a cycle, as opposed to being kept by one, such as a cycle of the test's rig."""
+    unvisited = set(garbage)
+    pending = [start]
+    while pending:
+        for referent in gc.get_referents(pending.pop()):
+            if referent is start:
+                return True
+            if id(referent) in unvisited:
+                unvisited.remove(id(referent))
+                pending.append(referent)
+    return False

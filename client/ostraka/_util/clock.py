@@ -215,7 +215,7 @@ class _ThreadTimer:
 class _Alarm:
     """A timer that never fires early, unlike the event loop's own timers, which in uvloop can be up to 1 ms early.
 
-    The alarm drops its callback after calling it or being cancelled. Otherwise the owner of the alarm would form a
+    The alarm drops its callback and the loop's timer once it has fired or is cancelled. Otherwise each would form a
     reference cycle with it, and would stay in memory until the garbage collector runs.
     """
 
@@ -226,16 +226,19 @@ class _Alarm:
         self._when = when
         self._callback = callback
         self._loop = asyncio.get_running_loop()
+        self._timer: Timer | None
         self._set(max(0.0, when - clock.now()))
 
     def cancel(self) -> None:
-        self._timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         self._callback = _nothing
 
     def _set(self, seconds: float) -> None:
         # If the application has replaced `time.monotonic`, the timers of an ordinary loop may never fire.
         if type(time.monotonic) is types.BuiltinFunctionType or isinstance(self._loop, BootClockLoop):
-            self._timer: Timer = self._loop.call_later(seconds, self._fire)
+            self._timer = self._loop.call_later(seconds, self._fire)
         else:
             self._timer = _ThreadTimer(self._loop, seconds, self._fire)
 
@@ -244,6 +247,7 @@ class _Alarm:
         if left > 0:
             self._set(max(left, TICK_S))
         else:
+            self._timer = None
             callback, self._callback = self._callback, _nothing
             callback()
 

@@ -8,6 +8,7 @@ import pytest
 import uvloop
 
 from ostraka._util.clock import BootClock, next_turn
+from tests.garbage import forbidding_cycles
 
 EARLY_S = 0.001
 
@@ -74,6 +75,21 @@ def test_a_finished_timer_releases_its_callback(is_cancelled):
         assert kept() is None
 
     asyncio.run(main())
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, uvloop.new_event_loop])
+def test_a_timer_that_has_fired_leaves_no_reference_cycle(new_loop):
+    async def main():
+        clock = BootClock()
+        with forbidding_cycles("ostraka"):
+            for delay in (0.0, 0.002):
+                fired = asyncio.Event()
+                clock.call_at(clock.now() + delay, fired.set)
+                await fired.wait()
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(main())
 
 
 def test_an_early_timer_does_not_cause_busy_waiting():

@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
+from ostraka._util.background import forget_cancellation
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.reservation_pb2 import ReservationRequest, ReservedKey, ReserveRequest, ReserveResponse
 from ostraka_server.replica.calls.conditions import is_transient
@@ -87,6 +88,7 @@ class _HeldKeys:
             await self.release()
         elif self._renewing is None:
             self._renewing = asyncio.create_task(self._keep_renewing())
+            self._renewing.add_done_callback(forget_cancellation)
 
     async def add(self, keys: Sequence[ReservedKey], *, is_granted: bool) -> None:
         """Record the keys that were sent to a shard. If that shard has not granted them, release all keys."""

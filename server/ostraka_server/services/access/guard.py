@@ -470,18 +470,20 @@ class ClientCaller(Caller):
 
     @contextmanager
     def on_lockout(self, callback: Callable[[Reply], None], needs: Sequence[Need] | None = None) -> Iterator[None]:
+        key = object()  # If `check` were its own key, it would form a reference cycle.
+
         def check() -> None:
             rejection = self.recheck() if needs is None else self.recheck_needs("request", needs)
             if rejection is not None:
-                self._guard.rechecks.discard(check)
+                self._guard.rechecks.discard(key)
                 callback(rejection)
 
-        self._guard.rechecks.add(key=check, check=check)
+        self._guard.rechecks.add(key, check)
         try:
             check()
             yield
         finally:
-            self._guard.rechecks.discard(check)
+            self._guard.rechecks.discard(key)
 
     # The steps of the checks
 

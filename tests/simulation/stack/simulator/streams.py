@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ostraka._transport import TransportError, http2
 from ostraka._transport.frames_pb2 import ExchangeRequest, ExchangeResponse
+from ostraka._util.background import forget_cancellation
 from ostraka.errors import Status, to_wire
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.grpc.context import RpcAborted
@@ -345,7 +346,9 @@ class ExchangeContext(RpcContext):
         raise Aborted
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled():
+        if task.cancelled():
+            forget_cancellation(task)  # The real engine catches that exception.
+        else:
             error = task.exception()
             if error is not None and not isinstance(error, Aborted):
                 raise error

@@ -14,7 +14,6 @@ import pytest
 from ostraka._core.state.base import core_of
 from ostraka._transport import TOP
 from ostraka.backup._replica_checks import check_shards
-from ostraka.txn import Increment, Put
 from ostraka.v1.access_pb2 import ADMIN, AccessGrant, ChangePolicyRequest
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka.v1.exchange_pb2 import Error
@@ -27,6 +26,17 @@ from ostraka_server.rules.commands.table import SPECS
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers import backups
 from tests.simulation.stack.helpers.access_setup import new_user
+from tests.simulation.stack.helpers.applications import (
+    hold_a_lease,
+    hold_a_lock,
+    lead_an_election,
+    read_in_every_way,
+    run_a_job,
+    transfer,
+    use_keys,
+    watch,
+    write_across_shards,
+)
 from tests.simulation.stack.helpers.rpcs import call
 from tests.simulation.stack.scenarios.recovery import RECOVER, RecoveryWatch
 from tests.simulation.stack.simulator import cluster as simulated
@@ -41,7 +51,7 @@ ROUND_TRIP_S = 1.2
 """Ten times the longest round trip that the default settings suit. The clients are just as far from every node."""
 SYNC_S = 0.05
 TIMEOUT_S = 40 * ROUND_TRIP_S
-"""The timeout of the clients, and the TTL of their leases."""
+"""The timeout of the clients."""
 CHANGE_S = 10 * TIMEOUT_S
 SLOW_PAXOS = replace(PAXOS, election_timeout_ms=round(6000 * ROUND_TRIP_S))
 SLOW_LIMITS = replace(LIMITS, read_point_wait_ms=round(4000 * ROUND_TRIP_S))
@@ -95,75 +105,6 @@ async def concurrently(cluster: Cluster, *steps: Step) -> None:
     """Run each step in a new client, which knows neither the shards nor their leaders yet."""
     clients = [cluster.client(timeout=TIMEOUT_S) for _ in steps]
     await asyncio.gather(*(client.process.start(step(client)) for client, step in zip(clients, steps, strict=True)))
-
-
-# Applications
-
-
-async def use_keys(client: SimulatedClient) -> None:
-    await client.put("key", "1")
-    await client.put_many({"key 1": "", "key 2": ""})
-    await asyncio.gather(client.increment("key"), client.increment("key", max=10), client.expire("key 1", 3600))
-    await client.increment("key", max=10)
-    await client.expire("key", 3600)
-    await client.ttl("key")
-    await client.delete("key 2")
-
-
-async def read_in_every_way(client: SimulatedClient) -> None:
-    for options in ({}, {"serializable": True}, {"max_staleness": ROUND_TRIP_S / 2}):
-        assert await client.get("a00", **options) is not None
-        assert None not in await client.get_many(["a00", "a01", "n00"], **options)
-        assert len([row async for row in client.range("a00", "n01", **options)]) > 40
-    assert await client.count() > 80
-    assert len([entry async for entry in client.ls()]) > 80
-
-
-async def write_across_shards(client: SimulatedClient) -> None:
-    await client.txn(then=[Put("c", ""), Put("q", ""), Put("z", "")])
-    await asyncio.gather(*(client.txn(then=[Increment(f"c{each}"), Increment(f"z{each}")]) for each in range(2)))
-    await asyncio.gather(*(client.txn(then=[Increment(f"c{each}")]) for each in range(2)))
-
-
-async def transfer(client: SimulatedClient) -> None:
-    async def move(tx) -> None:
-        for key, row in zip(("d", "y"), await tx.get_many(["d", "y"]), strict=True):
-            tx.put(key, (row.value if row else b"") + b".")
-
-    await client.transact(move)
-
-
-async def hold_a_lock(client: SimulatedClient) -> None:
-    async with client.lock("lock", timeout=TIMEOUT_S) as lock:
-        await asyncio.gather(*(client.put(f"u/fenced {number}", "", fence=lock) for number in range(3)))
-        await client.put("fenced", "", fence=lock)
-        await client.locks()
-
-
-async def lead_an_election(client: SimulatedClient) -> None:
-    async with client.election("election", timeout=TIMEOUT_S) as election:
-        await election.proclaim("leader")
-
-
-async def hold_a_lease(client: SimulatedClient) -> None:
-    async with client.lease(TIMEOUT_S) as lease:
-        await client.put("leased", "", lease=lease)
-        await lease.renew()
-        await client.leases()
-
-
-async def watch(client: SimulatedClient) -> None:
-    async with client.watch("m", end="w", after=await client.position()) as events:
-        await client.put("v watched", "")
-        async for event in events:
-            if event.key == b"v watched":
-                break
-
-
-async def run_a_job(client: SimulatedClient) -> None:
-    queue = client.queue("work", ttl=TIMEOUT_S)
-    await queue.put("job")
-    await (await queue.take(TIMEOUT_S)).ack()
 
 
 # Operators
