@@ -19,6 +19,7 @@ async def use_keys(client: SimulatedClient) -> None:
     await client.expire("key", 3600)
     await client.ttl("key")
     await client.delete("key 2")
+    await client.append("log/", "")
 
 
 async def read_in_every_way(client: SimulatedClient) -> None:
