@@ -51,7 +51,7 @@ class DirectoryInaccessible(Exception):
 
 
 class _Contents(NamedTuple):
-    """What `identity.json` records."""
+    """The fields of `identity.json`."""
 
     cluster: str
     node: str
