@@ -8,17 +8,20 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from ostraka_cli.common.process.signals import SUSPENDING
+from tests.e2e import polling
 from tests.e2e.commands import OSTRAKA
-from tests.e2e.harness import Cluster, until
+from tests.e2e.harness import READY_SECONDS_MAX, Cluster, until
 from tests.e2e.member import KILL_WITH_PARENT, environment
-from tests.e2e.polling import wait_until
 
 pytestmark = pytest.mark.e2e
+
+wait_until = partial(polling.wait_until, seconds=READY_SECONDS_MAX)
 
 SECONDS_MAX = 30
 INTERRUPTED = 8

@@ -108,10 +108,12 @@ class Customers:
 
     def shop(self):
         while not self.must_stop.is_set():
-            number = next(self._numbers)
-            wait_until(lambda: self.order(number, 2) == 200, "an order is accepted", WAIT_S)  # noqa: B023
-            self.placed.append(number)
+            self._place(next(self._numbers))
             self.reports.append(request(self.port, "POST", "/report")[0])
+
+    def _place(self, number):
+        wait_until(lambda: self.order(number, 2) == 200, "an order is accepted", WAIT_S)
+        self.placed.append(number)
 
     def order(self, number, quantity):
         status, body = request(self.port, "PUT", f"/orders/{number}", {"item": "tea", "quantity": quantity})

@@ -291,7 +291,7 @@ def test_groups_with_the_largest_values_advance_and_a_round_reads_only_some_of_t
         for _ in range(groups + 1):
             async with queue.take(0) as job:
                 assert job.value == value
-        assert 3 <= max(values_by_round) <= 4  # The last response can exceed the limit.
+        assert max(values_by_round) == 4
 
     with (
         patch.multiple(lanes, LOCAL_READS_MAX=2, VALUES_TOGETHER_MAX=3 * len(value)),
