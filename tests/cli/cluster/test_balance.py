@@ -1,7 +1,7 @@
 """The output of `ostraka balance` for an in-memory cluster."""
 
 import json
-from typing import Any
+from random import Random
 
 import pytest
 
@@ -9,18 +9,28 @@ from ostraka.aio import Client
 from ostraka_cli.app import run
 from ostraka_cli.common.exits import Exit
 from ostraka_cli.common.session import Session
+from tests.rigs.clocks import virtual_runner
 from tests.rigs.transport.cluster import FakeCluster
 
 
-def balance(cluster: FakeCluster, *options: str) -> int:
-    def connect(endpoints: list[str], timeout: float, **client_options: Any) -> Client:
-        return Client(endpoints, timeout=timeout, _transport=cluster, **client_options)
+@pytest.fixture
+def balance(monkeypatch):
+    """`balance(cluster, *options)` runs the command in virtual time, with a seeded balancer."""
+    runner, clock = virtual_runner()
+    monkeypatch.setattr("asyncio.run", runner.run)
+    monkeypatch.setattr("ostraka_cli.cluster.balance.BootClock", lambda: clock)
 
-    return run(["balance", "--endpoints=a1:1", "--seconds=0.2", "--rate=1000", *options], Session(connect=connect))
+    def run_command(cluster, *options):
+        def connect(endpoints, timeout, **chosen):
+            return Client(endpoints, timeout=timeout, _transport=cluster, _clock=clock, _random=Random(1), **chosen)
+
+        return run(["balance", "--endpoints=a1:1", "--seconds=0.2", "--rate=1000", *options], Session(connect=connect))
+
+    with runner:
+        yield run_command
 
 
-@pytest.mark.deep
-def test_the_table_shows_each_endpoints_share_of_the_reads(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_table_shows_each_endpoints_share_of_the_reads(balance, capsys):
     cluster = FakeCluster()
     cluster.nodes[2].up = False
     assert balance(cluster, "--balancer=round_robin") == Exit.OK
@@ -32,15 +42,13 @@ def test_the_table_shows_each_endpoints_share_of_the_reads(capsys: pytest.Captur
     assert "connection refused" in rows[2]
 
 
-@pytest.mark.deep
-def test_json_lists_every_endpoint(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_lists_every_endpoint(balance, capsys):
     assert balance(FakeCluster(), "--json") == Exit.OK
     endpoints = json.loads(capsys.readouterr().out)["endpoints"]
     assert [each["node"] for each in endpoints] == ["n1", "n2", "n3"] and all(each["picks"] for each in endpoints)
 
 
-@pytest.mark.deep
-def test_an_unreachable_cluster_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unreachable_cluster_is_reported(balance, capsys):
     cluster = FakeCluster()
     for node in cluster.nodes:
         node.up = False
