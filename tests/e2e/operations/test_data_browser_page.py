@@ -250,7 +250,7 @@ def test_a_failed_job_is_shown_and_retried_by_its_command(viewer, client):
         viewer.chooses("-mail/")
         viewer.sees(f"ValueError: {MARKUP}", "[data-key=failed]")
         viewer.sees(f":{os.getpid()}", "[data-key=running]")
-        assert viewer.text("#totals").split() == ["Ready", "0", "Running", "1", "Delayed", "1", "Failed", "1"]
+        assert " ".join(viewer.text("#totals").split()) == "Ready 0 Running 1 Delayed 1 Waiting 0 Failed 1"
 
         viewer.chooses("Copy")
         viewer.runs_copied_command()

@@ -79,6 +79,7 @@ FAULTS: dict[str, dict[str, str]] = {
     "LockWaiters": {"ostraka_group_lock_waiters": changing(0, 0.1)},
     "QuotaNearlyReached": {"ostraka_quota_used_bytes": steady(95), "ostraka_quota_limit_bytes": steady(100)},
     "QueueBacklog": {"ostraka_queue_oldest_ready_age_seconds": NOW},
+    "QueueGroupBlocked": {"ostraka_queue_blocked_groups": steady(1)},
     "CertificateExpiring": {
         "ostraka_certificate_expiry_timestamp_seconds": steady(100 * 3600),
         'ostraka_problem{kind="certificate_expiring"}': steady(1),

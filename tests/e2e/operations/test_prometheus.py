@@ -65,7 +65,7 @@ def test_promtool_accepts_the_shipped_files(file: str, check: str) -> None:
 def test_every_alert_has_a_rule_test() -> None:
     alerts = re.findall(r"alert: (\w+)", (OFFERED / "ostraka.rules.yml").read_text())
     tests = "".join((OFFERED / name).read_text() for name in RULE_TESTS)
-    assert set(re.findall(r'alertname="(\w+)"', tests)) == set(alerts)
+    assert set(re.findall(r'alertname(?:="|: )(\w+)', tests)) == set(alerts)
 
 
 def test_the_rules_use_only_existing_metrics() -> None:
