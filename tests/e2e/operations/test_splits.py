@@ -69,8 +69,10 @@ def _ranges(shards):
 
 
 async def _rows(client, unix_ms):
-    """Return all rows at a point in time."""
-    return [_row(kv) async for kv in client.range(at=datetime.fromtimestamp(unix_ms / 1000, UTC))]
+    """Return all rows at a point in time. It precedes the upgrade to 0.11, so each read may cover only one shard."""
+    at = datetime.fromtimestamp(unix_ms / 1000, UTC)
+    scans = [client.range(shard.start, shard.end or None, at=at) for shard in await shards_of(client)]
+    return [_row(kv) for scan in scans async for kv in scan]
 
 
 def _row(kv):
