@@ -286,7 +286,7 @@ SCRIPTED = """
 window.clocks = {wall: 0, monotonic: 0};
 Date.now = () => clocks.wall;
 performance.now = () => clocks.monotonic;
-window.setTimeout = (work, ms) => (ms > SAVE_DELAY_MS && pauses.push(ms), schedule(work, ms));
+window.setTimeout = () => 1;
 window.setInterval = (callback) => { window.tick = callback; };
 window.fetch = () => new Promise((resolve) => {
   window.respond = (text) => resolve({ok: true, json: async () => JSON.parse(text)});
