@@ -27,6 +27,8 @@ from tests.simulation.stack.workloads.leases import LeaseLoad
 
 THREE = Placement(replicas=3)
 FAILOVER_S = 8.0
+DURING_MOVES = "append", "fenced write", "lease revoked"
+EXTRA_MOVES_MAX = 100
 
 
 def move_away_and_back(seed: int, times: int) -> None:
@@ -40,7 +42,11 @@ def move_away_and_back(seed: int, times: int) -> None:
         loads = TxnLoad(plan, cluster), _Leases(replace(plan, clients=1), cluster)
         shard = 2
         home, away = cluster.voters(shard)[0], outsiders(cluster, shard)[0]
-        for _ in range(2 * times):
+        counts = cluster.trace.counts
+        # The loads choose their actions at random, so the moves continue until each of these has occurred.
+        for moves in range(2 * times + EXTRA_MOVES_MAX):
+            if moves >= 2 * times and all(counts[action] for action in DURING_MOVES):
+                break
             await move(cluster, client, shard, home, away)
             await cluster.sleep(cluster.random.choice((0.0, 0.0, 0.3)))
             home, away = away, home
@@ -50,9 +56,8 @@ def move_away_and_back(seed: int, times: int) -> None:
         await cluster.until_caught_up()
         for load in loads:
             load.check()
-        counts = cluster.trace.counts
         assert counts["replica deleted"] > times
-        assert counts["append"] and counts["fenced write"] and counts["lease revoked"]
+        assert [action for action in DURING_MOVES if not counts[action]] == []
 
     run(scenario, seed=seed, size=5, placement=THREE)
 
