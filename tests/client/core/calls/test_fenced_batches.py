@@ -87,6 +87,7 @@ async def test_a_cancelled_put_is_not_applied_after_a_later_delete(clock, place)
         first, *others, cancelled = (asyncio.create_task(client.put(key, "", fence=lock)) for key in KEYS)
         await node.has_held_back.wait()
         cancelled.cancel()
+        await asyncio.wait([cancelled])  # The delete is later only if it begins after the put has ended.
         delete = asyncio.create_task(client.delete(prefix="n/"))
         await clock.sleep(1)
 
