@@ -69,7 +69,9 @@ class VirtualClock:
         return self._selector.now
 
     def call_at(self, when: float, callback: Callable[[], object]) -> Timer:
-        return self._loop.call_at(when, callback)
+        # Like that of the real clock, a timer that has fired drops its callback, and so forms no reference cycle.
+        pending = [callback]
+        return self._loop.call_at(when, lambda: pending.pop()())
 
     async def sleep(self, seconds: float) -> None:
         woken = self._loop.create_future()

@@ -1,11 +1,9 @@
 """The cost of a stream neither outlasts it nor falls into one iteration of the event loop with all the others."""
 
 import asyncio
-import gc
 from collections import Counter
-from contextlib import asynccontextmanager
 from functools import partial
-from types import FrameType, SimpleNamespace
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,6 +13,7 @@ from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.base.config import Limits
 from ostraka_server.base.flow.budget import IterationBudget
 from ostraka_server.services.status.problems import ProblemMonitor
+from tests.garbage import forbidding_cycles
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.server.api.etcd.http.client import b64, chunk, request
 from tests.server.api.etcd.http.json_node import JsonNode
@@ -22,22 +21,6 @@ from tests.server.api.etcd.http.json_node import JsonNode
 KEY = {"key": b64(b"a/1")}
 NAME = {"name": b64(b"a")}
 KEEP_ALIVE = b"POST /v3/lease/keepalive HTTP/1.1\r\nHost: n1\r\nTransfer-Encoding: chunked\r\n\r\n" + chunk(b'{"ID":1}')
-
-
-@asynccontextmanager
-async def leaving_no_cycles(clock):
-    """Fail if the block leaves a frame of the server in a reference cycle, which a node would not collect."""
-    gc.collect()
-    gc.set_debug(gc.DEBUG_SAVEALL)
-    try:
-        yield
-        await clock.sleep(1)
-        gc.collect()
-        frames = [each.f_code for each in gc.garbage if isinstance(each, FrameType)]
-        assert [code.co_qualname for code in frames if "/ostraka_server/" in code.co_filename] == []
-    finally:
-        gc.set_debug(0)
-        gc.garbage.clear()
 
 
 async def follow(node, clock, on_response=lambda: None):
@@ -58,7 +41,7 @@ async def test_streams_that_end_leave_no_reference_cycles(clock: VirtualClock, n
     node = JsonNode(clock)
     assert (await node.connect().post("/v3/lock/lock", NAME)).status == 200
     watch, lock = request("/v3/watch", {"create_request": KEY}), request("/v3/lock/lock", NAME)
-    async with leaving_no_cycles(clock):
+    with forbidding_cycles("ostraka_server"):
         clients, native = [node.connect() for _ in range(4)], asyncio.create_task(follow(node, clock))
         for client, data in zip(clients, (watch, lock, request("/v3/election/observe", NAME), KEEP_ALIVE), strict=True):
             client.send(data)
@@ -72,6 +55,7 @@ async def test_streams_that_end_leave_no_reference_cycles(clock: VirtualClock, n
             client.disconnect()
         await asyncio.gather(native, return_exceptions=True)
         del client, clients, native
+        await clock.sleep(1)
 
 
 @virtual_time

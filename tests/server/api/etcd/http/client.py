@@ -127,4 +127,9 @@ class Client(asyncio.Transport):
         if not self.closed.is_set():
             self.closed.set()
             self.received.feed_eof()
-            asyncio.get_running_loop().call_soon(self._connection.connection_lost, None)
+            asyncio.get_running_loop().call_soon(self._lose_connection)
+
+    def _lose_connection(self) -> None:
+        """Notify the server's protocol, and drop it as the transports of an event loop do."""
+        self._connection.connection_lost(None)
+        self._connection = asyncio.Protocol()
