@@ -79,7 +79,7 @@ async def exits_as_removed(member):
     assert REMOVED in member.log_text().splitlines()[-1]
 
 
-async def replace_every_node(directory, rounds, callers, records_max=None, pause_s=0.0):
+async def replace_every_node(directory, rounds, callers, records_max=None, pause_s=0.0, *, timed=False):
     """Replace all three nodes `rounds` times, and return figures. Raises AssertionError if a check fails."""
     directory.mkdir()
     old_release = releases.install(releases.wheel(releases.PREVIOUS), directory / "old")
@@ -90,7 +90,7 @@ async def replace_every_node(directory, rounds, callers, records_max=None, pause
         async with cluster.client() as client:
             await cluster.until_ready(client)
             records = await operator.load_cities(records_max)
-            async with callers_of_both_releases(cluster, "load", callers, old_release, reports, pause_s):
+            async with callers_of_both_releases(cluster, "load", callers, old_release, reports, pause_s, timed=timed):
                 await until(lambda: _is_split(client), "the callers have split their shards", 60)
                 for _ in range(rounds):
                     dead, wiped, running = cluster.members

@@ -46,7 +46,7 @@ async def until_placed(cluster, client, shards):
     await until(is_placed, f"{shards} shards have three replicas each on {sorted(cluster.members)}", PLACEMENT_S_MAX)
 
 
-async def grow_and_shrink(directory, rounds, callers, records_max=None, pause_s=0.0):
+async def grow_and_shrink(directory, rounds, callers, records_max=None, pause_s=0.0, *, timed=False):
     """Add three nodes and remove the three oldest, `rounds` times. Return figures, or raise AssertionError."""
 
     async def is_split():
@@ -62,7 +62,7 @@ async def grow_and_shrink(directory, rounds, callers, records_max=None, pause_s=
             await cluster.until_ready(client)
             await client.split("city/M")
             records = await operator.load_cities(records_max)
-            async with callers_of_both_releases(cluster, "load", callers, old_release, reports, pause_s):
+            async with callers_of_both_releases(cluster, "load", callers, old_release, reports, pause_s, timed=timed):
                 await until(is_split, "the callers have split their shards", 60)
                 for _ in range(rounds):
                     oldest = list(cluster.members)

@@ -20,25 +20,28 @@ from ostraka_server.replica.disk.store.database import CHECKSUM_BYTES
 from tests.e2e.commands import output, run
 from tests.e2e.harness import configured, data_replica, until
 from tests.e2e.member import KILL_WITH_PARENT, environment
+from tests.e2e.polling import HANG_S
 from tests.e2e.scenarios.real_data import write_cities
-from tests.e2e.workloads.caller import TIMEOUT_S
 from tests.e2e.workloads.load import BACKGROUND_PAUSE_S
 from tests.upgrade import releases
 
 TODAY = ()
 """The command prefix that runs today's code."""
 REFUSED = 4
+CALL_SECONDS_MAX = 5.0
+"""The limit on each call of a timed run. It is the SDK's default timeout."""
 CATCH_UP_SECONDS_MAX = 120.0
 """A restarted node may need a snapshot of every shard, and each snapshot starts a process that verifies it."""
 SHORT_LOG = "\n[log]\nretain_entries = 20\n[store]\nflush_interval_ms = 500\n"
 FEATURES = {"append", "transfer", "lease", "lock", "read_position", "split"}
 
 
-async def rolls(directory, rounds, callers, records_max=None, *, short_log=False, pause_s=0.0):
+async def rolls(directory, rounds, callers, records_max=None, *, short_log=False, pause_s=0.0, timed=False):
     """Run `rounds` upgrades and downgrades, and return figures. Raises AssertionError if a write is lost or a call gets
     no response.
 
-    With `short_log`, a restarted node installs a snapshot from a node of the other release.
+    With `short_log`, a restarted node installs a snapshot from a node of the other release. `timed` also limits the
+    duration of each call.
     """
     directory.mkdir()
     old = releases.install(releases.wheel(releases.PREVIOUS), directory / "old")
@@ -57,7 +60,7 @@ async def rolls(directory, rounds, callers, records_max=None, *, short_log=False
             for number, release in enumerate((TODAY, old) * rounds):
                 before = mixed.snapshots()
                 async with (
-                    callers_of_both_releases(cluster, str(number), callers, old, reports, pause_s),
+                    callers_of_both_releases(cluster, str(number), callers, old, reports, pause_s, timed=timed),
                     large_values.written(),
                 ):
                     await mixed.switch_to(release, by_snapshot=short_log)
@@ -65,7 +68,7 @@ async def rolls(directory, rounds, callers, records_max=None, *, short_log=False
                 await replicas_agree(cluster, client)
                 assert mixed.snapshots() > before or not short_log, "no node installed a snapshot"
             async with (
-                callers_of_both_releases(cluster, "last", callers, old, reports, pause_s),
+                callers_of_both_releases(cluster, "last", callers, old, reports, pause_s, timed=timed),
                 large_values.written(),
             ):
                 await mixed.switch_to(TODAY)
@@ -245,10 +248,12 @@ def _stores(member):
 
 
 @asynccontextmanager
-async def callers_of_both_releases(cluster, name, count, old, reports, pause_s):
+async def callers_of_both_releases(cluster, name, count, old, reports, pause_s, *, timed):
     """Run callers with the SDKs of both releases during the block, and append their figures to `reports`."""
     sdks = {f"{name} old": old, f"{name} today": TODAY}
-    started = [await _start_callers(cluster, each, count // 2, release, pause_s) for each, release in sdks.items()]
+    timeout_s = CALL_SECONDS_MAX if timed else HANG_S
+    options = f"--callers={count // 2}", f"--pause={pause_s}", f"--timeout={timeout_s}"
+    started = [await _start_callers(cluster, each, release, options) for each, release in sdks.items()]
     try:
         yield
         ended = await asyncio.gather(*map(_end_callers, started))
@@ -259,14 +264,13 @@ async def callers_of_both_releases(cluster, name, count, old, reports, pause_s):
         raise
     for figures in ended:
         assert not figures["errors"], "\n".join((f"calls under {figures['prefix']!r} failed:", *figures["errors"]))
-        assert figures["slowest s"] <= TIMEOUT_S, f"{name}: {figures}"
+        assert figures["slowest s"] <= timeout_s, f"{name}: {figures}"
         reports.append(figures)
 
 
-async def _start_callers(cluster, name, callers, release, pause_s):
+async def _start_callers(cluster, name, release, options):
     """Start callers in a separate process, and return it once they are sending requests."""
-    options = (f"--callers={callers}", f"--prefix={name}/", f"--keep={cluster.directory / name}.jsonl")
-    options += (f"--pause={pause_s}",)
+    options += (f"--prefix={name}/", f"--keep={cluster.directory / name}.jsonl")
     command = (
         *KILL_WITH_PARENT,
         *release,

@@ -18,15 +18,13 @@ from tests.e2e.checkers.history_check import prove
 from tests.e2e.workloads import feature_load
 from tests.e2e.workloads.load import Load
 
-TIMEOUT_S = 5.0
 
-
-async def call(endpoints, prefix, callers, keep, pause_s):
+async def call(endpoints, prefix, callers, keep, pause_s, timeout_s):
     """Send requests until standard input is closed, and return the figures.
 
     Raises AssertionError if a write is lost or the history is not linearizable.
     """
-    async with Client(endpoints, timeout=TIMEOUT_S) as client, _features(endpoints, prefix, pause_s) as features:
+    async with Client(endpoints, timeout=timeout_s) as client, _features(endpoints, prefix, pause_s) as features:
         load = Load(client, prefix, callers=callers, pause_s=pause_s)
         async with load:
             report({"sdk": ostraka.__file__})
@@ -66,6 +64,7 @@ if __name__ == "__main__":
     parser.add_argument("--prefix", required=True, help="the prefix of the keys, which must not exist yet")
     parser.add_argument("--keep", type=Path, required=True, help="file for a history that is not linearizable")
     parser.add_argument("--pause", type=float, default=0.0, help="average seconds between the calls of a caller")
+    parser.add_argument("--timeout", type=float, required=True, help="seconds within which each call must end")
     parser.add_argument("endpoints", nargs="+")
     given = parser.parse_args()
-    report(asyncio.run(call(given.endpoints, given.prefix, given.callers, given.keep, given.pause)))
+    report(asyncio.run(call(given.endpoints, given.prefix, given.callers, given.keep, given.pause, given.timeout)))
