@@ -173,19 +173,12 @@ class SkippingClock(ManualClock):
 
 
 class FrozenClock(BootClock):
-    """A clock that shows `seconds` until `thaw`, while its timers run in real time, as real sockets require."""
+    """A clock that always shows `seconds`, while its timers run in real time, as real sockets require."""
 
     seconds = 0.0
-    _thawed_at: float | None = None
 
     def now(self) -> float:
-        if self._thawed_at is None:
-            return self.seconds
-        return self.seconds + super().now() - self._thawed_at
-
-    def thaw(self) -> None:
-        """Let the time run from now on."""
-        self._thawed_at = super().now()
+        return self.seconds
 
 
 class StoppedWall:

@@ -12,6 +12,7 @@ import uvloop
 from hyperframe.frame import SettingsFrame
 
 from ostraka import errors
+from ostraka._core.calls.caller import ClusterCaller
 from ostraka._transport import DETAIL_KEY, STATUS
 from ostraka._transport.grpc import GrpcTransport
 from ostraka._util import process
@@ -78,6 +79,21 @@ async def until(event: asyncio.Event, call: asyncio.Task[Any]) -> None:
     waiter.cancel()
 
 
+@pytest.fixture
+def clock(monkeypatch) -> FrozenClock:
+    """A clock that advances only by the pauses between retries, so that no deadline expires during an attempt."""
+    clock = FrozenClock()
+    pause = ClusterCaller.pause
+
+    async def skip_backoff(caller, until, task=None):
+        if task is None:
+            clock.seconds = max(clock.seconds, until)
+        await pause(caller, until, task)
+
+    monkeypatch.setattr(ClusterCaller, "pause", skip_backoff)
+    return clock
+
+
 def test_puts_and_gets_over_a_socket() -> None:
     async def test(address: str, server: grpc.aio.Server) -> None:
         async with Client(address) as client:
@@ -91,7 +107,7 @@ def test_puts_and_gets_over_a_socket() -> None:
 
 
 @pytest.mark.deep
-def test_writes_in_flight_have_an_unknown_outcome_if_the_server_stops() -> None:
+def test_writes_in_flight_have_an_unknown_outcome_if_the_server_stops(clock) -> None:
     received = asyncio.Event()
 
     async def swallow(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
@@ -106,14 +122,14 @@ def test_writes_in_flight_have_an_unknown_outcome_if_the_server_stops() -> None:
                 yield ExchangeResponse(replies=[reply])
 
     async def test(address: str, server: grpc.aio.Server) -> None:
-        clock = FrozenClock()
         async with Client(address, _clock=clock) as client:
             write = asyncio.create_task(client.put("k", "v", timeout=0.5))
             await until(received, write)
             await server.stop(None)
-            clock.thaw()
             with pytest.raises(errors.OutcomeUnknown):
                 await write
+            with pytest.raises(errors.ConnectionLost):
+                await client.put("k", "v", timeout=0.5)
 
     with_server(swallow, test)
 
@@ -138,20 +154,18 @@ def test_a_stream_that_the_server_ends_fails_in_both_directions() -> None:
 
 @pytest.mark.deep
 @pytest.mark.parametrize("status", [grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL, grpc.StatusCode.CANCELLED])
-def test_a_broken_stream_is_a_lost_connection_for_any_grpc_status(status: grpc.StatusCode) -> None:
+def test_a_broken_stream_is_a_lost_connection_for_any_grpc_status(status: grpc.StatusCode, clock) -> None:
     async def break_off(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
         async for _ in frames:
             await context.abort(status, "Stream removed")
         yield ExchangeResponse()
 
     async def test(address: str, server: grpc.aio.Server) -> None:
-        transport = GrpcTransport()
-        stream = await transport.open(address)
-        await stream.send(b"")
-        error = await error_of(stream.receive())
-        raised = errors.from_wire(error, write=False, origin=address)
-        assert isinstance(raised, errors.ConnectionLost) and "Stream removed" in str(raised)
-        await transport.close()
+        async with Client(address, _clock=clock) as client:
+            with pytest.raises(errors.ConnectionLost, match="Stream removed; tried"):
+                await client.get("k", timeout=0.5)
+            with pytest.raises(errors.DeadlineExceeded, match="registered"):
+                await client.put("k", "v", timeout=0.5)
 
     with_server(break_off, test)
 
@@ -181,7 +195,7 @@ def test_an_error_includes_its_detail() -> None:
 
 
 @pytest.mark.deep
-def test_a_refused_connection_is_known_before_anything_is_sent() -> None:
+def test_a_refused_connection_is_known_before_anything_is_sent(clock) -> None:
     async def main() -> None:
         with socket.socket() as nobody:  # The socket is bound but not listening, so it refuses connections.
             nobody.bind(("127.0.0.1", 0))
@@ -190,6 +204,9 @@ def test_a_refused_connection_is_known_before_anything_is_sent() -> None:
             error = await error_of(transport.open(address))
             assert (error.code, error.message) == (Status.UNAVAILABLE, "failed to connect: Connection refused")
             await transport.close()
+            async with Client(address, _clock=clock) as client:
+                with pytest.raises(errors.ConnectionLost, match=r"tried \d+ times in 0\.[45]\d* s"):
+                    await client.put("k", "v", timeout=0.5)
 
     asyncio.run(main())
 
