@@ -5,6 +5,7 @@ from math import ceil, inf
 from typing import Final, Protocol
 
 from ostraka._util.clock import Clock
+from ostraka._util.phrases import counted
 from ostraka.v1.access_pb2 import WRITE
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka.v1.exchange_pb2 import Reply
@@ -43,7 +44,7 @@ class RequestEvents:
             how = f" with {deletion.requests:,} requests within {seconds} s"
         else:
             how = f" at revision {deletion.revision}" if deletion.revision else ""
-        message = f"{_client(deletion.address)} deleted {deletion.keys:,} keys{how}: {_places(deletion)}."
+        message = f"{_client(deletion.address)} deleted {counted(deletion.keys, 'key')}{how}: {_places(deletion)}."
 
         # The event has the time of the first delete, because an operator restores the state before it.
         self._report(Kind.KEYS_DELETED, "large delete", message, deletion.user, self._clock.now() - deletion.began_at)
